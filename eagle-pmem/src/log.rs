@@ -51,7 +51,7 @@ pub use cold::{ColdStats, DiskOp, FetchOutcome, ReadFailure, RecordPins};
 pub use commit::{DeferredCommit, LogCommit};
 pub use compact::{CompactionPolicy, CopyPrices, DefragmentStep, ExtentWalk, WalkedRecord};
 pub use file_scrub::FileScrubCursor;
-pub use pin::{PinGuard, ReadPlan, RecallSignal};
+pub use pin::{LogView, PinnedBytes, RecallSignal};
 pub use recover::{
     DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryReport, RecoveryScan,
     RecoveryVerdict,
@@ -83,7 +83,7 @@ use crate::sync::LogSyncState;
 use cold::{ColdState, FileMappedExtents};
 use compact::ExtentSampler;
 use dead::DeadBitmaps;
-use pin::PinState;
+use pin::{PinGuard, PinState};
 use std::cell::Cell;
 use std::ops::Range;
 use superblock_state::SuperblockState;
@@ -403,8 +403,7 @@ pub struct Log {
     /// How the backing store is mapped, if it is persistent memory.
     dax_sharing: SharedMapMode,
     pmem_writes: PmemWrites,
-    /// The records that snapshots have pinned (kept unchanged and in place), and the guard if this
-    /// log is itself a read-only view.
+    /// Its readers, and the guard if this log is itself a view.
     pins: PinState,
     view_guard: Option<PinGuard>,
 }
@@ -434,6 +433,7 @@ impl Log {
             cold: ColdState::default(),
             verification: Box::default(),
             read_count: Cell::new(0),
+            pins: PinState::new(&mapping),
             mapping,
             extents,
             append_cursors: [AppendCursor::CLOSED; 2],
@@ -474,7 +474,6 @@ impl Log {
             backing_bytes_allocated: 0,
             dax_sharing: SharedMapMode::Sync,
             pmem_writes: PmemWrites::default(),
-            pins: PinState::default(),
             view_guard: None,
         }
     }
@@ -577,10 +576,8 @@ impl Log {
     fn read_below(&self, offset: PoolOffset, len: usize) -> Record<'_> {
         let byte = offset.byte_offset() as usize;
         assert!(byte < len, "the offset is beyond the pool");
-        debug_assert!(
-            self.view_guard.as_ref().is_none_or(|guard| guard.may_read(self.extent_index(offset))),
-            "a view reads an extent that it has released"
-        );
+        #[cfg(debug_assertions)]
+        self.assert_readable(offset);
         #[cfg(debug_assertions)]
         self.read_count.set(self.read_count.get() + 1);
         // SAFETY: the record starts within the mapping, which is readable and initialised. With
@@ -672,8 +669,8 @@ impl Log {
     fn free_extent(&mut self, id: ExtentId) {
         let extent = self.extents.get(id);
         debug_assert_eq!(extent.live_bytes, 0);
-        let (extent, is_pinned) = (*extent, self.is_extent_pinned(id));
-        if self.is_tiered() && is_pinned {
+        let extent = *extent;
+        if self.is_tiered() && self.is_viewed(id) {
             // It stays until the snapshot ends, and no longer counts as memory.
             self.make_cold(id);
         }
@@ -684,12 +681,7 @@ impl Log {
         self.dead_bitmaps.clear_extents(freed.clone());
         self.forget_residency(freed.clone(), &extent);
         self.forget_verification(id);
-        if is_pinned {
-            self.extents.defer_reuse(freed.clone());
-            self.pins.hold_freed(freed, extent);
-        } else {
-            self.queue_freed(freed, &extent);
-        }
+        self.hold_or_queue(freed, &extent);
     }
 }
 

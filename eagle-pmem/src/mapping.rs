@@ -26,8 +26,10 @@ mod limit;
 mod page_cache;
 
 use crate::error::PoolError;
+use crate::layout::EXTENT_BYTES_MIN;
 pub use limit::{MappingLimit, PROCESS_MAPPINGS};
 use std::ops::Range;
+use std::sync::atomic::AtomicU64;
 pub(crate) use system::{page_bytes, probe_sync};
 
 /// The readable bytes after the pool: more than the longest record with short lengths (one byte for
@@ -72,13 +74,18 @@ struct BasePtr(*mut u8);
 
 // SAFETY: it points into memory that its mapping co-owns, which may be used on any thread.
 unsafe impl Send for BasePtr {}
+// SAFETY: as above. Stores need `&mut PoolMapping`.
+unsafe impl Sync for BasePtr {}
 
 impl PoolMapping {
     /// Reserves `len` bytes of anonymous memory, all zeros.
     pub(crate) fn anonymous(len: usize, huge_pages: bool) -> Result<Self, PoolError> {
-        let bytes = len + GUARD_BYTES;
-        let memory = Memory::reserve(bytes, huge_pages)
+        let bytes = extent_words_range(len).end;
+        let mut memory = Memory::reserve(bytes, huge_pages)
             .map_err(|source| PoolError::Map { bytes: bytes as u64, source })?;
+        if huge_pages {
+            memory.replace(extent_words_range(len), false);
+        }
         let base = BasePtr(memory.base());
         Ok(Self { memory, base, len, file_len: 0, shared_len: 0, dumped_len: 0, huge_pages })
     }
@@ -89,6 +96,14 @@ impl PoolMapping {
     /// That reader must not write, and may read only bytes that do not change while it lives.
     pub(crate) unsafe fn share(&self) -> Self {
         Self { memory: self.memory.clone(), ..*self }
+    }
+
+    /// A word for each extent, at first 0, which all sharers see (`log::pin`).
+    #[inline]
+    pub(crate) fn extent_words(&self) -> &[AtomicU64] {
+        let Range { start, end } = extent_words_range(self.len);
+        // SAFETY: that part of the reservation is aligned, and is only accessed through this.
+        unsafe { std::slice::from_raw_parts(self.base().add(start).cast(), (end - start) / 8) }
     }
 
     /// Maps the first `bytes` of a file over the start of the range.
@@ -102,20 +117,27 @@ impl PoolMapping {
     }
 
     /// Replaces the whole pages within `range` by a private mapping of the file, which must have
-    /// the same bytes. They then use no memory until they are read. Returns false, with nothing
-    /// changed, if the system allows no further mapping.
-    pub(crate) fn remap_to_file(&mut self, file: &std::fs::File, range: Range<u64>) -> bool {
+    /// the same bytes. They then use no memory until they are read. Fails, with nothing changed, if
+    /// the system allows no further mapping.
+    pub(crate) fn remap_to_file(
+        &mut self,
+        file: &std::fs::File,
+        range: Range<u64>,
+    ) -> std::io::Result<()> {
         let pages = self.whole_pages(&range);
-        let is_mapped = pages.is_empty() || self.memory.map_file(file, pages).is_ok();
-        if is_mapped {
-            self.file_len = self.file_len.max(range.end);
+        if !pages.is_empty() {
+            self.memory.map_file(file, pages)?;
         }
-        is_mapped
+        self.file_len = self.file_len.max(range.end);
+        Ok(())
     }
 
     /// Replaces the whole pages within `range` by zeros in anonymous memory. Returns false, with
     /// nothing changed, if the system allows no further mapping.
-    pub(crate) fn remap_to_anonymous(&mut self, range: Range<u64>) -> bool {
+    ///
+    /// # Safety
+    /// No sharer may read them.
+    pub(crate) unsafe fn remap_to_anonymous(&mut self, range: Range<u64>) -> bool {
         let pages = self.whole_pages(&range);
         pages.is_empty() || self.memory.replace(pages, self.huge_pages)
     }
@@ -220,16 +242,13 @@ impl PoolMapping {
         (range.end - range.start) as usize
     }
 
-    /// Releases the whole pages within `range` to the system. They then use no memory, and read as
-    /// zeros, or as the file where that is mapped.
-    pub(crate) fn release_pages(&mut self, range: Range<u64>) {
-        self.release_slice(range.start, range);
-    }
-
     /// Releases one slice of a free range that starts at `free_start`, and whose earlier slices
     /// have been released. With pages of 16 or 64 KiB a page straddles two slices, and is released
-    /// with the second.
-    pub(crate) fn release_slice(&mut self, free_start: u64, slice: Range<u64>) {
+    /// with the second. The pages then read as zeros, or as the file where that is mapped.
+    ///
+    /// # Safety
+    /// No sharer may read them.
+    pub(crate) unsafe fn release_slice(&mut self, free_start: u64, slice: Range<u64>) {
         self.checked_len(&slice);
         assert!(free_start >= self.shared_len, "persistent memory is never released");
         let range = releasable_pages(free_start, slice, page_bytes() as u64);
@@ -237,6 +256,13 @@ impl PoolMapping {
             self.memory.discard_pages(range.start as usize..range.end as usize);
         }
     }
+}
+
+/// Where the words of the extents are: after the pool and its guard region.
+#[inline]
+const fn extent_words_range(len: usize) -> Range<usize> {
+    let start = (len / GUARD_BYTES + 2) * GUARD_BYTES;
+    start..start + start / EXTENT_BYTES_MIN * size_of::<u64>()
 }
 
 /// Drops a buffer, and returns its whole pages to the system.
@@ -442,7 +468,8 @@ mod tests {
         // A released range loses its contents, and its neighbours keep theirs.
         let mut mapping = PoolMapping::anonymous(1 << 20, false).unwrap();
         mapping.bytes_mut(0..1 << 20).fill(7);
-        mapping.release_pages(8192..65536);
+        // SAFETY: it is not shared.
+        unsafe { mapping.release_slice(8192, 8192..65536) };
         assert!(mapping.bytes(8192..65536).iter().all(|&byte| byte == 0));
         assert!(mapping.bytes(0..8192).iter().all(|&byte| byte == 7));
         assert!(mapping.bytes(65536..1 << 20).iter().all(|&byte| byte == 7));

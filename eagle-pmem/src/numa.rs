@@ -67,7 +67,8 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         file.set_len(256 << 10).unwrap();
         mapping.map_file(&file, 256 << 10).unwrap();
-        assert!(mapping.remap_to_anonymous(64 << 10..128 << 10));
+        // SAFETY: it is not shared.
+        assert!(unsafe { mapping.remap_to_anonymous(64 << 10..128 << 10) });
         for offset in [0, 64 << 10, 512 << 10] {
             let address = mapping.base().wrapping_add(offset);
             assert_eq!(MemoryPolicy::query(address, OF_ADDRESS), policy, "byte {offset}");

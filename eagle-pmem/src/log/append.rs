@@ -264,6 +264,7 @@ impl Log {
         // first.
         self.dead_bitmaps.clear_extents(id.raw()..id.raw() + count);
         self.extents.get_mut(id).index_size_hint = self.index_size_hint;
+        self.begin_use(&(id.raw()..id.raw() + count));
         self.map_extents_for_appends(&(id.raw()..id.raw() + count));
         self.mapping.include_in_dumps(
             self.extents.start_offset(id) + u64::from(count) * self.extents.extent_bytes(),
@@ -337,7 +338,7 @@ impl Log {
         let [start, end] = [self.extents.records_end(id), self.extents.records_limit(id)]
             .map(|offset| offset + SEAL_BYTES as u64);
         if end - start > self.extents.extent_bytes() / UNUSED_END_DIVISOR && !self.domain.is_dax() {
-            self.mapping.release_pages(start..end);
+            self.release_pages(start..end);
         }
     }
 

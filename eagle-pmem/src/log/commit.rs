@@ -79,8 +79,9 @@ impl Log {
     /// position that it reaches, and whether it was copied.
     fn end_batch(&mut self, use_stage: bool) -> (LogPosition, bool) {
         assert!(self.open_group.is_none(), "cannot commit within a group");
-        // Frees the extents that snapshots no longer read.
+        // Frees the extents that have lost their readers.
         self.update_pins();
+        self.pins.has_freed_in_batch = false;
         self.invalidate_freed_headers();
         // Tells a later recovery how far the log is synced.
         self.append_sync_marker();
@@ -115,7 +116,7 @@ impl Log {
         match self.extents.next_to_release(RELEASE_BYTES_MAX) {
             Some(range) => {
                 let offset = (range.start - SUPERBLOCKS_BYTES as u64) % self.extents.extent_bytes();
-                self.mapping.release_slice(range.start - offset, range);
+                self.release_slice(range.start - offset, range);
                 true
             }
             None => false,
@@ -134,10 +135,12 @@ impl Log {
         if self.domain.is_dax() || self.open_group.is_some() {
             return;
         }
-        for cursor in &mut self.append_cursors {
+        for target in 0..self.append_cursors.len() {
+            let cursor = &mut self.append_cursors[target];
             if !std::mem::replace(&mut cursor.is_rest_released, true) {
                 cursor.prefaulted_to = u64::MAX;
-                self.mapping.release_pages(cursor.next..cursor.end);
+                let rest = cursor.next..cursor.end;
+                self.release_pages(rest);
             }
         }
     }

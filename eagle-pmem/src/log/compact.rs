@@ -192,7 +192,7 @@ impl Log {
         let skips_pinned = match policy {
             CompactionPolicy::CostBenefit => self.compaction_skips_pinned(),
             CompactionPolicy::Greedy => false,
-            CompactionPolicy::GreedyUnpinned => self.has_guard_with_deferred_recall(),
+            CompactionPolicy::GreedyUnpinned => self.has_view_with_deferred_recall(),
             CompactionPolicy::GreedyForMemory => self.file.is_none() || self.is_nearly_full(),
         };
         let rate = |(id, extent): (ExtentId, &Extent)| {
@@ -210,7 +210,7 @@ impl Log {
             let data = extent.live_bytes - extent.tombstone_bytes;
             let price = if dead >= live.max(4 * data) { prices.nearly_dead } else { prices.usual };
             let is_candidate =
-                score >= price && !(skips_pinned && self.is_extent_pinned(id)) && self.can_walk(id);
+                score >= price && !(skips_pinned && self.is_viewed(id)) && self.can_walk(id);
             is_candidate.then_some((id, score))
         };
         (0..samples).find_map(|_| {

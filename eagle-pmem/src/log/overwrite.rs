@@ -1,12 +1,12 @@
 //! In-place updates of records. They are allowed only if the log is purely in memory (not
-//! recoverable) and no snapshot reads the record, so that the old contents are never needed.
+//! recoverable) and nothing pins the record, so that the old contents are never needed.
 //!
 //! A recoverable log can only replace records before their commit: the last one
 //! ([`Log::append_or_replace`]), or one of a merged group ([`Log::overwrite_in_group`]). Any prefix
 //! of the log is then still a state that existed.
 
 use super::append::copy_pieces;
-use super::{AppendTarget, Log};
+use super::{AppendTarget, Log, pin::ExtentChange};
 use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::{LogPosition, PoolOffset};
 use crate::record::{EXPIRY_MS_MAX, RecordLayout, RecordParts};
@@ -159,7 +159,10 @@ impl Log {
     ///
     /// # Panics
     /// If the log is recoverable.
-    pub fn fill_value(
+    ///
+    /// # Safety
+    /// No view or reference may read this record. Its extent may be pinned for other records.
+    pub unsafe fn fill_value(
         &mut self,
         offset: PoolOffset,
         fill: impl FnOnce(&mut [u8]) -> usize,
@@ -193,16 +196,16 @@ impl Log {
         true
     }
 
-    /// Whether a record must not be changed, because the log is recoverable or a snapshot reads it.
+    /// Whether a record must not be changed, because the log is recoverable or it has a reader.
     #[inline(always)]
     pub(super) fn is_immutable(&self, offset: PoolOffset) -> bool {
-        self.is_recoverable || self.pins.has_guards() && self.is_pinned(offset)
+        self.is_recoverable || self.pins.may_have_readers.get() && self.is_pinned(offset)
     }
 
-    /// Whether a snapshot may read the record's *extent* (the log's unit of allocation).
+    /// Whether another thread may read the record's *extent* (the log's unit of allocation).
     #[cold]
     fn is_pinned(&self, offset: PoolOffset) -> bool {
-        self.is_extent_pinned(self.extent_of(offset))
+        !self.allows(ExtentChange::Overwrite, &(offset.byte_offset()..offset.byte_offset() + 1))
     }
 
     /// Updates the checksum, unless it is still to be computed, and counts the change in the
@@ -246,7 +249,7 @@ mod tests {
             (|log| _ = log.commit(), false, false),
             (|log| _ = log.mark(), false, false),
             (|log| _ = log.log_state(), false, false),
-            (|log| _ = log.pin_records(), false, false),
+            (|log| _ = log.read_only_view(), false, false),
             (|log| _ = log.append(&RecordParts::new(RecordKind::String, b"", &[])), false, false),
         ];
         for (nth, (between, is_grouped, is_replaced)) in cases.into_iter().enumerate() {

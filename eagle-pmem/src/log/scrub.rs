@@ -154,15 +154,14 @@ mod tests {
         log.commit();
         log.append_with_deferred_crc(&parts, 1_000_000, |value| value.fill(2));
         log.commit();
-        assert_eq!(
-            log.fill_value(offset, |value| {
-                value[..9].fill(3);
-                9
-            }),
+        let fill = |value: &mut [u8]| {
+            value[..9].fill(3);
             9
-        );
+        };
+        // SAFETY: the log has no reader.
+        assert_eq!(unsafe { log.fill_value(offset, fill) }, 9);
         let pass = |log: &mut Log| log.scrub(&mut ScrubCursor::default(), 1).damage;
-        let guard = log.pin_records();
+        let guard = log.read_only_view();
         assert!(pass(&mut log).is_none() && log.read(offset).is_crc_deferred());
         drop(guard);
         log.commit();

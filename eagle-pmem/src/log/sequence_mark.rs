@@ -108,7 +108,7 @@ impl Log {
             self.extents.make_reusable(index);
             if !self.domain.is_dax() {
                 // Only the header's page is left.
-                self.mapping.release_pages(self.byte_range(&(index..index + 1)));
+                self.release_pages(self.byte_range(&(index..index + 1)));
             }
         }
     }

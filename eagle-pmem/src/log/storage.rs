@@ -16,7 +16,7 @@
 
 mod dax;
 
-use super::{AppendTarget, Log};
+use super::{AppendTarget, Log, pin::ExtentChange};
 use crate::error::PoolError;
 use crate::extent::{Extent, ExtentId, ExtentState, GROWTH_BYTES_MAX};
 use crate::layout::{
@@ -180,7 +180,9 @@ impl Log {
         // Nothing is overwritten until the recovered data is durably distinguished from the dropped
         // data.
         let may_fill = self.extents.hole_count() == 0 || self.is_recovered();
-        if may_fill && !self.defers_growth() { self.extents.next_growth() } else { None }
+        let ranges = (may_fill && !self.defers_growth()).then(|| self.extents.next_growth())??;
+        ranges.iter().for_each(|bytes| self.assert_allowed(ExtentChange::Discard, bytes));
+        Some(ranges)
     }
 
     /// Whether the file is still new and empty. It has nothing to delete, so it needs no reserve.
@@ -229,7 +231,9 @@ impl Log {
     /// ([`Log::next_growth`]).
     #[inline]
     pub fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
-        if self.is_recovered() { self.extents.next_punch() } else { None }
+        let ranges = if self.is_recovered() { self.extents.next_punch() } else { None }?;
+        ranges.iter().for_each(|bytes| self.assert_allowed(ExtentChange::Discard, bytes));
+        Some(ranges)
     }
 
     /// Reports the result of a punch. If the file system could not do it, it is not requested
@@ -346,6 +350,7 @@ impl Log {
     /// unwritten bytes are part of the next commit, so it waits for a position beyond the current
     /// one.
     pub(super) fn queue_freed(&mut self, freed: Range<u32>, extent: &Extent) {
+        self.end_use(&freed);
         let &Extent { sequence, kind, used_bytes: bytes_used, .. } = extent;
         if let Some(pending) = self.pending_dead_counter(sequence, kind) {
             *pending = pending.saturating_sub(bytes_used);
@@ -365,6 +370,7 @@ impl Log {
 
     /// Frees extents that were opened but never written.
     pub(super) fn free_unwritten(&mut self, freed: Range<u32>) {
+        self.end_use(&freed);
         if self.durability.is_some() {
             freed.for_each(|index| self.extents.make_reusable(index));
         }
@@ -398,7 +404,7 @@ impl Log {
         // changed.
         let range = start + range.start.max(PAGE_BYTES)..start + range.end;
         if !is_dax {
-            self.mapping.release_slice(start + PAGE_BYTES, range);
+            self.release_slice(start + PAGE_BYTES, range);
         }
         true
     }
@@ -412,7 +418,7 @@ impl Log {
         }
         let Some(index) = sync.freed_extents.release_early() else { return false };
         let start = self.extents.start_offset(ExtentId::from_index(index));
-        self.mapping.release_pages(start + PAGE_BYTES..start + self.extents.extent_bytes());
+        self.release_pages(start + PAGE_BYTES..start + self.extents.extent_bytes());
         true
     }
 

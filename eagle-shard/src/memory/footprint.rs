@@ -133,12 +133,30 @@ impl Shard {
         target.is_urgent && self.footprint().surplus > target.bytes
     }
 
+    /// As [`eagle_pmem::Log::pin_bytes`].
+    #[must_use]
+    pub fn pin_bytes(&self, bytes: &[u8]) -> Option<eagle_pmem::PinnedBytes> {
+        self.log.pin_bytes(bytes)
+    }
+
+    /// The part of the surplus that such references keep.
+    #[must_use]
+    pub fn referenced_bytes(&self) -> u64 {
+        self.log.bytes_referenced()
+    }
+
+    /// Recalls the references that keep it.
+    pub fn recall_references(&self) {
+        self.log.recall_references();
+    }
+
     /// Aborts a snapshot that keeps the surplus in memory: there is no file to read from, or the
-    /// records that it pins keep too many tombstones needed.
+    /// records that it pins keep too many tombstones needed. References are recalled in any case.
     pub fn abort_snapshot_for_memory(&self) {
+        self.recall_references();
         let keeps_tombstones = self.log.usage().bytes_tombstones > self.memory_limit.surplus.bytes;
         if (self.log.file().is_none() || keeps_tombstones) && self.exceeds_surplus_target() {
-            self.log.recall_guards();
+            self.log.recall_readers();
         }
     }
 

@@ -283,7 +283,7 @@ impl Shard {
     /// Whether a snapshot pins space that writers could otherwise use.
     fn snapshot_pins_space(&self) -> bool {
         self.log.bytes_pinned() > 0
-            || self.log.has_guard_with_deferred_recall()
+            || self.log.has_view_with_deferred_recall()
                 && self.log.usage().bytes_dead > self.config.extent_size as u64
     }
 
@@ -298,7 +298,7 @@ impl Shard {
     /// Aborts a snapshot if it pins space that writers need.
     pub fn abort_snapshot_for_space(&self) {
         if self.snapshot_pins_space() {
-            self.log.recall_guards();
+            self.log.recall_readers();
         }
     }
 

@@ -80,29 +80,15 @@ impl DetachedInput {
         if !self.views.iter_mut().all(SourceView::verify) {
             return Err(Error::Message(READ_FAILED));
         }
-        let (writes, mut reply) = (request.spec.writes(), Vec::new());
-        let (mut shard, sources) = match self.views.pop_if(|_| !writes && !request.is_step) {
-            Some(view) => (view.shard, Vec::new()),
-            None => (self.temporary_shard(request, builds_result)?, self.sources(request)),
+        let mut output = match self.views.pop_if(|_| !request.spec.writes() && !request.is_step) {
+            Some(view) => view.shard.run_read(request)?,
+            None => {
+                let shard = self.temporary_shard(request, builds_result)?;
+                run_handler(shard, request, &self.sources(request), on_change)?
+            }
         };
-        shard.set_recorded_events(EventClass::all().difference(EventClass::INDEXED));
-        let call = request.call(&mut reply, request.reply_limit);
-        let mut call = Call { db: TEMP_DB, ..call };
-        let options = ExecOptions { removes_expired: writes, ..request.options };
-        call.with_sources(&sources, |call| shard.execute_with(call, options));
-        let is_complete = !call.reply.is_truncated();
-        if shard.take_shortage().is_some() {
-            return Err(Error::OutOfMemory);
-        }
-        if shard.changes.modified().next().is_some() {
-            on_change(&shard, TEMP_DB, &reply);
-        }
-        let mut output = DetachedOutput::new(shard, request);
         output.stats.thread_reads += self.views.iter().map(|it| it.shard.read_count()).sum::<u64>();
         output.has_read_destination = self.has_destination && request.updated_key().is_some();
-        // The coordinator of a multi-shard command needs the reply in one piece.
-        let split = |reply| if request.is_step { vec![reply] } else { split_reply(reply) };
-        output.reply = is_complete.then(|| split(reply));
         Ok(output)
     }
 
@@ -157,4 +143,30 @@ impl DetachedInput {
         shard.buffered_write = Some(Box::new(write));
         Ok(shard)
     }
+}
+
+pub(super) fn run_handler(
+    mut shard: Box<Shard>,
+    request: &SlicedRequest,
+    sources: &[KeySource<'_>],
+    on_change: impl FnOnce(&Shard, DbId, &[u8]),
+) -> Result<DetachedOutput, Error> {
+    let (writes, mut reply) = (request.spec.writes(), Vec::new());
+    shard.set_recorded_events(EventClass::all().difference(EventClass::INDEXED));
+    let call = request.call(&mut reply, request.reply_limit);
+    let mut call = Call { db: TEMP_DB, ..call };
+    let options = ExecOptions { removes_expired: writes, ..request.options };
+    call.with_sources(sources, |call| shard.execute_with(call, options));
+    let is_complete = !call.reply.is_truncated();
+    if shard.take_shortage().is_some() {
+        return Err(Error::OutOfMemory);
+    }
+    if shard.changes.modified().next().is_some() {
+        on_change(&shard, TEMP_DB, &reply);
+    }
+    let mut output = DetachedOutput::new(shard, request);
+    // The coordinator of a multi-shard command needs the reply in one piece.
+    let split = |reply| if request.is_step { vec![reply] } else { split_reply(reply) };
+    output.reply = is_complete.then(|| split(reply));
+    Ok(output)
 }

@@ -13,7 +13,7 @@
 //! | `removal` | a long removal as a series of short ones |
 //! | `detached` | any handler on another thread |
 //! | `estimate` | whether a command needs that |
-//! | `view` | the values that it reads in place |
+//! | `view` | the values that it reads in place, as a snapshot does |
 //! | `shared_vec` | the blocks of their indexes |
 //! | `result` | what it writes |
 
@@ -36,7 +36,9 @@ pub use self::{
     sliced::{SliceProgress, SlicedCommand, SlicedRequest},
     view::SourceView,
 };
-pub(crate) use self::{read::EntryWriter, result::BufferedWrite, shared_vec::SharedVec};
+pub(crate) use self::{
+    read::EntryWriter, result::BufferedWrite, shared_vec::SharedVec, view::ShardView,
+};
 use crate::{
     call::{Call, KeyRef},
     error::Error,

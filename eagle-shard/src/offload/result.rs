@@ -9,7 +9,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use super::{sliced::SlicedRequest, view::TEMP_DB};
+use super::{ShardView, sliced::SlicedRequest, view::TEMP_DB};
 use crate::{
     ExportedValue,
     call::{Call, DbId, KeyRef, UnixMs},
@@ -30,7 +30,7 @@ type TokenSplice = (Range<usize>, Vec<Vec<u8>>);
 #[derive(Default)]
 pub(crate) struct BufferedWrite {
     /// The view with the destination's large document, until that is replaced.
-    pub(crate) document: Option<(Box<Shard>, FoundKey)>,
+    pub(crate) document: Option<(ShardView, FoundKey)>,
     pub(crate) splice: Option<TokenSplice>,
     /// That of the destination's shard.
     pub(crate) splice_bytes_max: usize,

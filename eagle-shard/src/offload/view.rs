@@ -1,18 +1,25 @@
-//! A read-only shard with some keys of another, whose values it reads in place on any thread.
+//! A read-only shard with keys of another, whose values it reads in place on any thread.
 //!
-//! The log keeps the records unchanged while the view lives ([`eagle_pmem::Log::brief_view`]). The
-//! indexes of a large value are shared in blocks, and their shard copies a block before it changes
+//! The log keeps the records unchanged while the view lives ([`LogView`]). A command
+//! shares the indexes of a large value in blocks, and their shard copies a block before it changes
 //! it. So compaction, checkpoints and expiry continue, and need not know of views.
 
-use std::fmt;
+use std::{fmt, ops::Deref, sync::Arc};
 
+use eagle_pmem::{CollectionId, LogView, MappedCheckpoint};
+
+use super::{SlicedRequest, detached::run_handler, result::DetachedOutput};
 use crate::{
-    call::{DbId, KeyRef},
-    dash::KeyHash,
+    call::{DbId, KeyRef, UnixMs},
+    dash::{Dash, KeyHash},
+    error::Error,
     keyspace::{FoundKey, offset_of},
     shard::{Shard, ShardConfig},
+    slot::SlotBits,
     value::{
-        ValueType, large_collection_id,
+        ValueType,
+        document::{JsonDocument, path::PathPrefix},
+        large_collection_id,
         patch::{LevelOffsets, base_id},
     },
 };
@@ -20,9 +27,70 @@ use crate::{
 /// The only database of a view, and of a temporary shard.
 pub(super) const TEMP_DB: DbId = DbId(0);
 
+/// A shard on a view of another's log. It lends no `&mut Shard`, so a write does not compile.
+pub(crate) struct ShardView(Box<Shard>);
+
+impl Deref for ShardView {
+    type Target = Shard;
+
+    fn deref(&self) -> &Shard {
+        &self.0
+    }
+}
+
+impl ShardView {
+    /// All keys of a snapshot. `None` if the index is not that of its cut.
+    pub(crate) fn open(
+        config: ShardConfig,
+        log: LogView,
+        index: &MappedCheckpoint,
+    ) -> Option<Self> {
+        // SAFETY: it only gets an index of the same instant, and this type allows no write.
+        let mut shard = Box::new(Shard::with_log(config, unsafe { log.into_log() }));
+        shard.restore_snapshot_index(index).map(|()| Self(shard))
+    }
+
+    /// Hides the keys that have expired at this time, and those of these slots.
+    pub(crate) fn set_filter(&mut self, now: UnixMs, slots: Option<Arc<SlotBits>>) {
+        (self.0.now, self.0.foreign_slots) = (now, slots);
+    }
+
+    pub(crate) fn replace_key_index(&mut self, db: DbId, key_index: Dash) -> Dash {
+        std::mem::replace(&mut self.0.databases[usize::from(db.0)].key_index, key_index)
+    }
+
+    /// Builds or drops the ordered index of a collection.
+    pub(crate) fn set_ordered(&mut self, id: CollectionId, is_ordered: bool) {
+        match is_ordered {
+            true => self.0.collections.build_ordered_index(&self.0.log, id),
+            false => self.0.collections.drop_ordered_index(id),
+        }
+    }
+
+    /// # Safety
+    /// The records in the other extents must not be read again.
+    pub(crate) unsafe fn retain_pins(&mut self, is_needed: impl Fn(u32) -> bool) {
+        self.0.log.retain_pins(is_needed);
+    }
+
+    pub(crate) fn document_at(
+        &mut self,
+        found: FoundKey,
+        prefix: PathPrefix<'_>,
+        is_read_only: bool,
+    ) -> Result<JsonDocument, Error> {
+        self.0.document_at(found, prefix, is_read_only)
+    }
+
+    pub(super) fn run_read(self, request: &SlicedRequest) -> Result<DetachedOutput, Error> {
+        assert!(!request.spec.writes(), "a view runs only read commands");
+        run_handler(self.0, request, &[], |_, _, _| {})
+    }
+}
+
 /// The values that a command reads on one shard.
 pub struct SourceView {
-    pub(super) shard: Box<Shard>,
+    pub(super) shard: ShardView,
     /// About how much memory they have.
     pub(super) bytes: usize,
 }
@@ -40,7 +108,7 @@ impl SourceView {
 
     /// Whether its records are intact. It must precede any read, and may wait for the disk.
     pub(super) fn verify(&mut self) -> bool {
-        let Shard { log, databases, collections, large_strings, patches, .. } = &mut *self.shard;
+        let Shard { log, databases, collections, large_strings, patches, .. } = &mut *self.shard.0;
         let tables = collections.tables().map(|(_, table)| table).chain([&databases[0].key_index]);
         let indexed = tables.flat_map(|table| table.iter().map(|(_, entry)| offset_of(entry)));
         log.verify_records(&mut indexed.chain(large_strings.records()).chain(patches.offsets()))
@@ -51,14 +119,16 @@ impl Shard {
     /// A view of those keys that exist for the current command. Their own records must be in
     /// memory.
     pub fn view_keys(&mut self, db: DbId, keys: &mut dyn Iterator<Item = &[u8]>) -> SourceView {
-        let mut shard = Box::new(Self::with_log(self.view_config(), self.log.brief_view()));
+        // SAFETY: it only gets the current records of keys, and `ShardView` allows no write.
+        let log = unsafe { self.log.brief_view().into_log() };
+        let mut shard = Box::new(Self::with_log(self.view_config(), log));
         (shard.value_defaults, shard.slice_limits) =
             (self.value_defaults.clone(), self.slice_limits);
         (shard.now, shard.rng) = (self.now, self.rng.fork());
         shard.relations.is_copy_by_slot = self.links_by_slot();
         // The pages that it faults in must be dropped, even if it ends before the next check.
         self.walker.was_pinned = true;
-        let mut view = SourceView { shard, bytes: 0 };
+        let mut view = SourceView { shard: ShardView(shard), bytes: 0 };
         for key in keys {
             let key = self.key(key);
             if let Some(found) = self.find_even_if_expired(db, key)
@@ -75,7 +145,7 @@ impl Shard {
     }
 
     fn share_key(&mut self, view: &mut SourceView, key: KeyRef<'_>, found: FoundKey) {
-        let (log, seed, shard) = (&self.log, self.config.seed, &mut view.shard);
+        let (log, seed, shard) = (&self.log, self.config.seed, &mut view.shard.0);
         let key_index = &mut shard.databases[0].key_index;
         if key_index.find(key.hashed, |entry| entry == found.entry).is_some() {
             return;

@@ -61,6 +61,8 @@ pub(crate) const BLOCKS_STRING: [u8; LEVELS] =
 const BLOCK_DEAD_RECORDS: u8 = 5;
 pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
 pub(crate) const BLOCK_LOOSE_COUNTS: u8 = 8;
+/// Only in the index of a snapshot: the position of the log at its cut.
+pub(super) const BLOCK_CUT: u8 = 11;
 
 /// In the list of dead records, marks that some value may have no record with its key: a string is
 /// only partly received, or the search for such values is unfinished. The next recovery drops them.
@@ -261,6 +263,8 @@ impl Shard {
     /// Restores the index of a snapshot, whose log is a read-only view. Does not build the ordered
     /// indexes of collections.
     pub(crate) fn restore_snapshot_index(&mut self, image: &MappedCheckpoint) -> Option<()> {
+        // The index of another cut would lead to records that are not pinned.
+        image.blocks().next().filter(|first| *first == (BLOCK_CUT, &self.cut_block()[..]))?;
         let (_, loaded) =
             CheckpointIndex::read_tables(image, self.config.seed, self.config.databases)?;
         self.databases.ensure_allocated(loaded.databases.len());
@@ -308,6 +312,7 @@ impl CheckpointIndex {
         for (kind, payload) in checkpoint.blocks() {
             match (kind, &mut loaded) {
                 (BLOCK_LOG, None) => log = Some(LogState::parse(payload)?),
+                (BLOCK_CUT, None) => {}
                 (BLOCK_SHARD, None) => {
                     loaded =
                         Some(Self::from_shard_block(&bytes_to_u64s(payload)?, seed, databases)?);

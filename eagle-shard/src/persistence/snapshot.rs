@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Nothing is copied at the cut. The log leaves its records unchanged as long as its read-only view
-//! exists ([`eagle_pmem::PinGuard`]). The index is written out as for a checkpoint: segment by
+//! exists ([`LogView`]). The index is written out as for a checkpoint: segment by
 //! segment, and each segment before it changes. A shard built on both has the keys of the cut, so
 //! the normal command code reads its values and no second reader of the formats is needed.
 //!
@@ -30,13 +30,14 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use eagle_pmem::{CheckpointBlocks, Log, MappedCheckpoint, RecallSignal};
+use eagle_pmem::{CheckpointBlocks, LogView, MappedCheckpoint, RecallSignal};
 
 use crate::{
     DamagedKey,
     call::{DbId, UnixMs},
     dash::Dash,
     keyspace::{FoundKey, offset_of},
+    offload::ShardView,
     persistence::file_order::{
         FileOrderCursor, KEY_BYTES, LocatedEntry, VALUE_BYTES, in_read_order,
     },
@@ -67,7 +68,7 @@ pub struct SnapshotCut {
     /// The snapshot's number.
     pub number: u64,
     config: ShardConfig,
-    log: Log,
+    log: LogView,
     format_version: Option<u32>,
     missing_keys: Vec<DamagedKey>,
     /// The ID of the shard's log, and its position at the cut.
@@ -117,6 +118,8 @@ impl Shard {
         let log_position =
             ShardCut { pool_id: self.config.pool_id, position: self.log.position().raw() };
         let log = self.log.read_only_view();
+        let mut blocks = CheckpointBlocks::with_header(self.config.pool_id);
+        blocks.add_block(super::checkpoint::BLOCK_CUT, &[&self.cut_block()]);
         let config = self.config.clone();
         let taken_at = self.now;
         // A flush in this event-loop turn has not reached the search index definitions yet.
@@ -136,9 +139,12 @@ impl Shard {
         };
         self.snapshot_cut = Some(Box::new(log_position));
         self.snapshot_number = number;
-        let blocks = CheckpointBlocks::with_header(self.config.pool_id);
         self.snapshot_job = Some(Box::new(self.start_images(blocks)));
         self.changes.record_snapshot_point();
+    }
+
+    pub(super) fn cut_block(&self) -> Vec<u8> {
+        [self.config.pool_id, self.log.position().raw()].map(u64::to_le_bytes).concat()
     }
 
     /// Takes the cut of the last snapshot.
@@ -175,7 +181,7 @@ impl Shard {
         }
     }
 
-    /// Bytes of the log that a snapshot pins.
+    /// Bytes of the log that a snapshot or another reader pins.
     #[must_use]
     pub fn snapshot_pinned_bytes(&self) -> u64 {
         self.log.bytes_pinned()
@@ -191,23 +197,21 @@ impl SnapshotCut {
 
     /// A handle that signals when the shard needs the space that the snapshot pins. The snapshot
     /// must then be dropped soon.
-    ///
-    /// # Panics
-    /// Never: the log is a view.
     #[must_use]
     pub fn abort_signal(&self) -> RecallSignal {
-        self.log.view_guard().expect("a view has a guard").recall_signal()
+        self.log.recall_signal()
     }
 }
 
 /// A read-only shard with the state at the cut.
 pub struct FrozenShard {
-    shard: Shard,
+    shard: ShardView,
     /// The file from which its index is served.
     index: MappedCheckpoint,
     /// That of its pool, if it has one.
     format_version: Option<u32>,
-    releases_records: bool,
+    /// In the last pass, by extent index: the first step that no longer reads it.
+    passed_at: Option<Vec<u64>>,
     missing_keys: Vec<DamagedKey>,
     /// Receives the first damaged key, if they are left out.
     first_omitted: Option<Arc<OnceLock<DamagedKey>>>,
@@ -223,14 +227,13 @@ impl FrozenShard {
     /// Opens the shard from a cut and its index. `None` if the index does not match the cut.
     #[must_use]
     pub fn open(cut: SnapshotCut, index: &MappedCheckpoint) -> Option<Self> {
-        let mut shard = Shard::with_log(cut.config, cut.log);
-        shard.now = cut.taken_at;
-        shard.restore_snapshot_index(index)?;
+        let mut shard = ShardView::open(cut.config, cut.log, index)?;
+        shard.set_filter(cut.taken_at, None);
         Some(Self {
             shard,
             index: index.clone(),
             format_version: cut.format_version,
-            releases_records: false,
+            passed_at: None,
             missing_keys: cut.missing_keys,
             first_omitted: None,
         })
@@ -241,7 +244,7 @@ impl FrozenShard {
     /// if they come from a server that is ahead of this one, as on a replica or in a slot
     /// migration.
     pub fn include_expired(&mut self) {
-        self.shard.now = UnixMs(0);
+        self.shard.set_filter(UnixMs(0), self.shard.foreign_slots.clone());
     }
 
     /// Makes [`Self::write`] name damaged keys in auxiliary fields, and store the first one here.
@@ -297,17 +300,21 @@ impl FrozenShard {
 
     /// Excludes the keys of these slots from the output.
     pub fn exclude_slots(&mut self, slots: Option<Arc<SlotBits>>) {
-        self.shard.set_foreign_slots(slots);
+        self.shard.set_filter(self.shard.now, slots);
     }
 
-    /// Lets the shard reuse the records that the next [`Self::write`] has passed. Nothing else may
-    /// follow.
-    pub fn release_while_writing(&mut self) {
-        let log = &self.shard.log;
-        if let Some(guard) = log.view_guard().filter(|_| !log.reads_from_disk()) {
-            guard.set_plan(order::plan_reads(&self.shard));
-            self.releases_records = true;
-        }
+    /// As [`Self::write`], while the shard reuses the records that were passed.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub fn write_and_release<W: Write>(
+        mut self,
+        file: &mut RdbWriter<W>,
+        on_key: impl FnMut(),
+    ) -> io::Result<()> {
+        self.passed_at =
+            (!self.shard.log.reads_from_disk()).then(|| order::plan_reads(&self.shard));
+        self.write(file, on_key)
     }
 
     /// Writes all keys that had not expired at the cut. Calls `on_key` for each key visited.
@@ -323,12 +330,9 @@ impl FrozenShard {
         for db in (0..self.shard.databases.len() as u16).map(DbId) {
             // Take the index out, since the ordered indexes of collections are built and dropped
             // meanwhile.
-            let key_index = std::mem::replace(
-                &mut self.shard.databases[usize::from(db.0)].key_index,
-                Dash::new(),
-            );
+            let key_index = self.shard.replace_key_index(db, Dash::new());
             let written = self.write_database(db, &key_index, file, &mut on_key);
-            self.shard.databases[usize::from(db.0)].key_index = key_index;
+            self.shard.replace_key_index(db, key_index);
             written?;
         }
         Ok(())
@@ -392,9 +396,11 @@ impl FrozenShard {
             key_index.iter().filter(is_within).for_each(|entry| sorted.push(entry));
             sorted.sort_unstable_by_key(|(_, entry)| entry.offset());
             for keys in sorted.chunks(key_index.len().div_ceil(RELEASES_PER_DATABASE)) {
-                let log = &self.shard.log;
-                if let Some(guard) = log.view_guard().filter(|_| self.releases_records) {
-                    guard.advance_to(order::step_of(log, db, keys[0].1));
+                if let Some(passed_at) = &self.passed_at {
+                    let step = order::step_of(&self.shard.log, db, keys[0].1);
+                    let is_needed = |index| passed_at.get(index as usize) > Some(&step);
+                    // SAFETY: the plan has all reads of this pass, which is the last.
+                    unsafe { self.shard.retain_pins(is_needed) };
                 }
                 self.write_keys((db, key_index), keys, file, on_key)?;
             }
@@ -449,7 +455,7 @@ impl FrozenShard {
         let id =
             if is_ordered { large_collection_id(shard.log.read(found.offset())) } else { None };
         if let Some(id) = id {
-            shard.collections.build_ordered_index(&shard.log, id);
+            shard.set_ordered(id, true);
         }
         if found.value_type() == STREAM.value_type
             && let Some(producers) =
@@ -461,7 +467,7 @@ impl FrozenShard {
         file.begin_key(db, shard.expiry(found));
         rdb::write_value(shard, found, file.format(), file);
         if let Some(id) = id {
-            shard.collections.drop_ordered_index(id);
+            shard.set_ordered(id, false);
         }
         file.end_key()
     }

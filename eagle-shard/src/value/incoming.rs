@@ -153,7 +153,9 @@ impl Shard {
         }
         // The compactor may have moved it.
         let offset = self.large_strings.offset(chunk_id).expect("it was written");
-        let written = self.log.fill_value(offset, |value| fill(&mut value[string.filled..]));
+        // SAFETY: no key has this string yet, so no reader finds the chunk.
+        let written =
+            unsafe { self.log.fill_value(offset, |value| fill(&mut value[string.filled..])) };
         string.filled += written;
         if string.filled == len {
             (string.next_chunk, string.filled) = (index + 1, 0);

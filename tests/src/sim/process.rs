@@ -248,7 +248,7 @@ impl FrozenSnapshot {
     }
 
     /// An RDB of all keys.
-    pub(super) fn serialize(mut self, shared: &SharedState) -> Vec<u8> {
+    pub(super) fn serialize(self, shared: &SharedState) -> Vec<u8> {
         let libraries = shared.libraries.load().clone();
         let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
         let has_times = self.shards.iter().any(FrozenShard::has_field_expiries);
@@ -268,9 +268,8 @@ impl FrozenSnapshot {
             has_checksum: true,
         };
         let mut file = RdbWriter::begin(Vec::new(), &facts);
-        for frozen in &mut self.shards {
-            frozen.release_while_writing();
-            frozen.write(&mut file, || ()).expect("writing to a vector cannot fail");
+        for frozen in self.shards {
+            frozen.write_and_release(&mut file, || ()).expect("writing to a vector cannot fail");
         }
         file.finish(&self.positions).expect("writing to a vector cannot fail")
     }

@@ -42,16 +42,16 @@ pub(super) fn write_shards<W: Write + Send>(
         RdbWriter::part_of(&file, |part| {
             let mut keys = 0;
             while let Some(mut frozen) = next() {
-                if is_last {
-                    frozen.release_while_writing();
-                }
-                frozen.write(part, || {
+                let on_key = || {
                     keys += 1;
                     if keys % KEYS_PER_PROGRESS_UPDATE == 0 {
                         keys_done.fetch_add(KEYS_PER_PROGRESS_UPDATE, Ordering::Relaxed);
                     }
-                })?;
-                if !is_last {
+                };
+                if is_last {
+                    frozen.write_and_release(part, on_key)?;
+                } else {
+                    frozen.write(part, on_key)?;
                     written.lock().unwrap_or_else(PoisonError::into_inner).push_back(frozen);
                 }
             }

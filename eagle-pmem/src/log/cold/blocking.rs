@@ -5,22 +5,14 @@
 //! the records that come next, and the kernel reads those in parallel. With tiering they read more
 //! than fits in memory, so [`Log::read`] notes what it has touched, and unmaps it soon after.
 //!
-//! An *extent* is the log's unit of allocation, and gets a new *sequence* number each time it is
-//! opened. A snapshot reads a *view* of the log, which shares its mapping and *pins* its extents:
-//! they are neither changed nor reused.
-//!
-//! Invariant: only pages that map the file, and that this process has not changed, are unmapped. A
-//! view unmaps only extents that it pins itself, because any other may be reused at any time.
+//! An *extent* is the log's unit of allocation. `log::pin` decides which ones a reader may unmap.
 
 use crate::extent::ExtentId;
-use crate::layout::SUPERBLOCKS_BYTES;
-use crate::log::Log;
+use crate::log::{Log, pin::ON_DISK};
 use crate::offset::PoolOffset;
 use crate::record::Record;
 use std::cell::RefCell;
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The size of the *window* of cached pages that the kernel maps at one fault.
 const WINDOW_BYTES: u64 = 64 << 10;
@@ -38,35 +30,16 @@ const READ_AHEAD_BYTES: u64 = 16 << 20;
 /// The state of a log whose reads may wait for the disk.
 #[derive(Default)]
 pub(super) struct BlockingReads {
-    /// `None` if the pages that it reads stay mapped.
-    unmappable: Option<UnmappableExtents>,
+    /// Whether it unmaps the pages that it has read.
+    unmaps: bool,
     /// The windows that it has touched since it last unmapped any.
     windows: RefCell<Vec<u64>>,
 }
 
-/// The extents whose pages a reader may unmap.
-pub(super) enum UnmappableExtents {
-    /// Nothing was written to the mapping yet.
-    All,
-    /// A flag for each index.
-    Flagged(Arc<[AtomicBool]>),
-}
-
 impl BlockingReads {
-    /// A reader that unmaps the pages of these extents behind it.
-    pub(super) fn unmapping(extents: UnmappableExtents) -> Self {
-        Self { unmappable: Some(extents), ..Self::default() }
-    }
-}
-
-impl UnmappableExtents {
-    fn contains(&self, index: u32) -> bool {
-        match self {
-            Self::All => true,
-            Self::Flagged(flags) => {
-                flags.get(index as usize).is_some_and(|flag| flag.load(Ordering::Acquire))
-            }
-        }
+    /// A reader that unmaps the pages behind it.
+    pub(super) fn unmapping() -> Self {
+        Self { unmaps: true, ..Self::default() }
     }
 }
 
@@ -80,11 +53,15 @@ impl Log {
     /// Whether its reader unmaps what it has read, to stay within a memory limit.
     #[inline]
     pub fn unmaps_read_pages(&self) -> bool {
-        self.cold.blocking.as_ref().is_some_and(|reads| reads.unmappable.is_some())
+        self.cold.blocking.as_ref().is_some_and(|reads| reads.unmaps)
     }
 
     pub(super) fn set_blocking_reads(&mut self, reads: Option<BlockingReads>) {
         self.unmap_read_pages();
+        if self.unmaps_read_pages() && !self.is_view() {
+            // Recovery may write to the mapping from now on.
+            self.pins.clear(&(0..self.extents.len() as u32), ON_DISK);
+        }
         self.cold.blocking = reads.map(Box::new);
         self.update_in_place_limit();
     }
@@ -176,25 +153,15 @@ impl Log {
 
     /// Unmaps the extents around the touched windows.
     fn unmap_read_pages(&self) {
-        let Some(BlockingReads { unmappable: Some(unmappable), windows }) =
-            self.cold.blocking.as_deref()
-        else {
-            return;
-        };
-        let mut windows = windows.borrow_mut();
+        let Some(reads) = &self.cold.blocking else { return };
+        let mut windows = reads.windows.borrow_mut();
         windows.sort_unstable();
         let gap_max = UNMAP_GAP_BYTES_MAX / WINDOW_BYTES;
-        let index_of = |byte: u64| self.extents.index_of(byte.max(SUPERBLOCKS_BYTES as u64));
         for near in windows.chunk_by(|one, next| next - one <= gap_max) {
             // The kernel aligns its windows by address, so they may reach into the neighbours.
-            let first = index_of(near[0].saturating_sub(1) * WINDOW_BYTES);
-            let last = index_of((near[near.len() - 1] + 2) * WINDOW_BYTES);
-            let indexes: Vec<u32> = (first..=last).filter(|at| unmappable.contains(*at)).collect();
-            for adjacent in indexes.chunk_by(|one, next| one + 1 == *next) {
-                let bytes = self.byte_range(&(adjacent[0]..adjacent[adjacent.len() - 1] + 1));
-                // SAFETY: these extents map the file and are unchanged, as the module requires.
-                unsafe { self.mapping.unmap_clean_pages(bytes) };
-            }
+            let start = near[0].saturating_sub(1) * WINDOW_BYTES;
+            let end = ((near[near.len() - 1] + 2) * WINDOW_BYTES).min(self.mapping.len() as u64);
+            self.unmap_extents(self.indexes_in(&(start..end)));
         }
         windows.clear();
     }
@@ -205,34 +172,12 @@ impl Log {
             return;
         }
         let mut reads = BlockingReads::default();
-        if self.cold.is_tiered && self.file.is_some() {
+        if self.cold.is_tiered && self.file.is_some() && self.is_recovered() {
             // Extents may become cold later, up to the end of the file.
             view.mapping.extend_file_len(self.backing_bytes());
-            let is_cold = |index| self.is_extent_cold(ExtentId::from_index(index));
-            let flags: Arc<[AtomicBool]> =
-                (0..self.extents.len() as u32).map(|index| is_cold(index).into()).collect();
-            self.pins.share_unmappable(Arc::clone(&flags));
-            reads = BlockingReads::unmapping(UnmappableExtents::Flagged(flags));
+            reads.unmaps = true;
         }
         view.set_blocking_reads(Some(reads));
-    }
-
-    /// Replaces the memory of a freed extent that is still pinned by the file, once that has all
-    /// its records. Returns false if it must be tried again after a sync.
-    pub(in crate::log) fn release_pinned_memory(
-        &mut self,
-        indexes: &Range<u32>,
-        sequence: u64,
-        guards_taken: u64,
-    ) -> bool {
-        let (Some(_), Some(sync)) = (&self.file, &self.durability) else { return false };
-        if self.domain.is_dax() || !sync.synced.covers(sequence) {
-            return false;
-        }
-        if self.map_extents_to_file(indexes) {
-            self.pins.set_unmappable(indexes, sequence, guards_taken, true);
-        }
-        true
     }
 
     /// Loads the headers of extents that are no longer pinned, which are about to be invalidated.

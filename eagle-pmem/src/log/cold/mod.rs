@@ -33,7 +33,7 @@ pub use fetch::{FetchOutcome, RecordPins};
 pub use reads::{DiskOp, ReadFailure};
 pub(super) use remap::FileMappedExtents;
 
-use super::{Log, pin::NOT_FREED};
+use super::{Log, pin::ON_DISK};
 use crate::domain::PersistenceDomain;
 use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::offset::PoolOffset;
@@ -362,7 +362,7 @@ impl Log {
     }
 
     /// The indexes of an extent, or of all extents of a run.
-    fn indexes_of(&self, id: ExtentId) -> Range<u32> {
+    pub(super) fn indexes_of(&self, id: ExtentId) -> Range<u32> {
         id.raw()..id.raw() + self.extents.get(id).run_len
     }
 
@@ -385,7 +385,6 @@ impl Log {
             if !self.map_extents_to_file(&indexes) {
                 return false;
             }
-            self.pins.set_unmappable(&indexes, self.extents.get(id).sequence, NOT_FREED, true);
             if self.cold.is_tiered {
                 self.cold.reads.get_mut().drop_from_page_cache(bytes);
             }
@@ -405,8 +404,7 @@ impl Log {
         match self.cold.residency_of(id.raw()) {
             ExtentResidency::InMemory if self.may_evict() => self.cold.keep(id),
             ExtentResidency::Cold => {
-                let sequence = self.extents.get(id).sequence;
-                self.pins.set_unmappable(&self.indexes_of(id), sequence, NOT_FREED, false);
+                self.pins.clear(&self.indexes_of(id), ON_DISK);
                 self.cold.set_residency(self.indexes_of(id), ExtentResidency::Loading);
                 self.queue_load(id);
             }
@@ -495,7 +493,7 @@ impl Log {
 
     /// Makes the oldest extent or cache block leave memory. Returns false if none can.
     pub fn reduce_memory(&mut self) -> bool {
-        let mut position = 0;
+        let (mut position, mut skipped) = (0, 0);
         while let Some(&queued) = self.cold.eviction_queue.get(position) {
             if !self.is_still_in_memory(&queued) {
                 self.cold.eviction_queue.remove(position);
@@ -505,7 +503,9 @@ impl Log {
                 if self.evict_block(queued.newest_block) {
                     return true;
                 }
-                if self.make_cold(queued.id) {
+                if !self.pins.skip_referenced(&self.indexes_of(queued.id), &mut skipped)
+                    && self.make_cold(queued.id)
+                {
                     self.cold.eviction_queue.remove(position);
                     return true;
                 }
@@ -553,25 +553,14 @@ impl Log {
             return;
         }
         let first = self.extents.index_of(range.start).saturating_sub(1);
-        for index in first..=self.extents.index_of(range.end) + 1 {
-            if self.cold.residency_of(index) == ExtentResidency::Cold {
-                self.mapping.release_pages(self.byte_range(&(index..index + 1)));
-            }
-        }
+        self.unmap_extents(
+            first..(self.extents.index_of(range.end) + 2).min(self.extents.len() as u32),
+        );
     }
 
     /// Drops the pages that stalls or other threads have faulted into cold extents.
     pub fn release_cold_pages(&mut self) {
-        let mut start = 0;
-        let is_cold = |residency: &ExtentResidency| *residency == ExtentResidency::Cold;
-        let stretches = self.cold.residency.chunk_by(|one, next| is_cold(one) == is_cold(next));
-        for stretch in stretches.filter(|_| self.file.is_some()) {
-            let indexes = start..start + stretch.len() as u32;
-            start = indexes.end;
-            if is_cold(&stretch[0]) {
-                self.mapping.release_pages(self.byte_range(&indexes));
-            }
-        }
+        self.unmap_extents(0..self.extents.len() as u32);
     }
 }
 

@@ -10,6 +10,7 @@
 //! others become cold in another order.
 
 use crate::log::Log;
+use crate::log::pin::{ExtentChange, ON_DISK};
 use crate::mapping::{MappingLimit, PROCESS_MAPPINGS, page_bytes};
 use std::ops::Range;
 
@@ -52,7 +53,7 @@ impl FileMappedExtents {
 
 impl Log {
     /// Replaces the memory of extents by the file, which must have the same bytes. Returns false,
-    /// with nothing changed, if mappings are too scarce.
+    /// with nothing changed, if they have references or mappings are too scarce.
     pub(in crate::log) fn map_extents_to_file(&mut self, indexes: &Range<u32>) -> bool {
         let (mut bytes, page) = (self.byte_range(indexes), page_bytes() as u64);
         // With pages above 8 KiB neighbours share one, which would keep their mappings apart.
@@ -62,10 +63,11 @@ impl Log {
         if self.cold.is_on_disk(indexes.end) {
             bytes.end = bytes.end.next_multiple_of(page);
         }
-        let Some(file) = &self.file else { return false };
-        let is_mapped = self.file_mapped.may_switch(indexes, true)
-            && self.mapping.remap_to_file(file.file(), bytes);
+        let is_mapped = self.allows(ExtentChange::MapFile, &bytes)
+            && self.file_mapped.may_switch(indexes, true)
+            && self.remap_to_file(bytes).is_ok();
         if is_mapped {
+            self.pins.set(indexes, ON_DISK);
             self.file_mapped.set(indexes, true);
         }
         is_mapped
@@ -73,7 +75,6 @@ impl Log {
 
     /// Prepares extents that are being opened for stores: with anonymous memory, if possible.
     pub(in crate::log) fn map_extents_for_appends(&mut self, indexes: &Range<u32>) {
-        assert!(!self.pins.is_unmappable(indexes), "a view may unmap an extent that is reused");
         if let Some(file) = self.file.as_ref().filter(|_| self.domain.is_dax()) {
             // What the file has grown by since its opening was just written.
             let Range { start, end } = self.byte_range(indexes);
@@ -89,7 +90,7 @@ impl Log {
                 true => self.file_mapped.may_switch(indexes, false),
                 false => self.file_mapped.limit.allows_split(ANONYMOUS_PERCENT_MAX),
             };
-        if may_switch && self.mapping.remap_to_anonymous(bytes.clone()) {
+        if may_switch && self.remap_to_anonymous(bytes.clone()) {
             self.file_mapped.set(indexes, false);
         } else {
             // Appends then wait for the disk once, and not for each page.
@@ -103,7 +104,7 @@ impl Log {
     pub(in crate::log) fn unmap_holes(&mut self, holes: Vec<Range<u64>>) {
         for hole in holes {
             if self.file_mapped.limit.allows_split(ANONYMOUS_PERCENT_MAX) {
-                self.mapping.remap_to_anonymous(hole);
+                self.remap_to_anonymous(hole);
             }
         }
     }
@@ -190,14 +191,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = open_log(dir.path());
         let old: Vec<_> = (0..20).map(|_| append(&mut log, 1)).collect();
-        let view = log.read_only_view();
+        // SAFETY: it reads only those records.
+        let view = unsafe { log.read_only_view().into_log() };
         old.iter().for_each(|offset| log.mark_dead(*offset));
         assert!(!log.move_pinned_to_disk() && log.bytes_pinned_in_memory() > 1 << 20);
         sync(&mut log);
         while log.move_pinned_to_disk() {}
         assert!(log.bytes_pinned_in_memory() == 0 && log.bytes_pinned() > 1 << 20);
         assert!(old.iter().all(|offset| view.read(*offset).value() == [1; VALUE_BYTES]));
-        drop(view);
+        // A later view does not pin them, so they could be reused while it unmaps them.
+        let bytes = old[5].byte_offset()..old[6].byte_offset();
+        // SAFETY: it reads nothing.
+        let later = unsafe { log.read_only_view().into_log() };
+        assert_eq!([view, later].map(|it| it.allows(ExtentChange::Unmap, &bytes)), [true, false]);
         sync(&mut log);
         let new: Vec<_> = (0..EXTENTS).map(|_| append(&mut log, 2)).collect();
         assert!(new.iter().any(|offset| log.extent_of(*offset) == log.extent_of(old[5])));

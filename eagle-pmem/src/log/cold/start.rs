@@ -14,15 +14,14 @@
 //! extent whole after a few such reads, so it never takes much longer than a sequential read.
 
 use super::ExtentResidency;
-use super::blocking::{BlockingReads, UnmappableExtents};
+use super::blocking::BlockingReads;
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::PAGE_BYTES;
-use crate::log::Log;
+use crate::log::{Log, pin::ON_DISK};
 use crate::mapping::fault;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// If no more than this is missing from the page cache, it is read at once. That takes about as
 /// long as the syncs of a recovery.
@@ -53,7 +52,8 @@ pub(super) struct ColdStart {
 impl Log {
     /// Starts the reads of a file that was just mapped. Whether the log is tiered is not known yet.
     pub(in crate::log) fn begin_file_reads(&mut self) {
-        self.set_blocking_reads(Some(BlockingReads::unmapping(UnmappableExtents::All)));
+        self.set_blocking_reads(Some(BlockingReads::unmapping()));
+        self.pins.set(&(0..self.extents.len() as u32), ON_DISK);
     }
 
     /// Decides how the scan reads: as from memory, or ahead and perhaps within a memory bound.
@@ -154,19 +154,9 @@ impl Log {
     /// Lets reads unmap their pages again until the first sync, except those of the extents that
     /// recovery has changed. Resharding reads all values in this state.
     pub(in crate::log) fn unmap_unchanged_extents(&mut self) {
-        let flags: Vec<AtomicBool> = (0..self.extents.len()).map(|_| false.into()).collect();
-        let set = |indexes: Range<u32>, value| {
-            let flags = flags.iter().take(indexes.end as usize).skip(indexes.start as usize);
-            flags.for_each(|flag| flag.store(value, Ordering::Relaxed));
-        };
-        self.extents.iter().for_each(|(id, _)| set(self.indexes_of(id), true));
-        let first_byte = self.extents.start_offset(ExtentId::FIRST);
-        for dirty in self.dirty_ranges.iter().filter(|dirty| dirty.end > first_byte) {
-            let first = self.extents.index_of(dirty.start.max(first_byte));
-            set(first..self.extents.index_of(dirty.end - 1) + 1, false);
-        }
-        let reads = BlockingReads::unmapping(UnmappableExtents::Flagged(flags.into()));
-        self.set_blocking_reads(Some(reads));
+        self.set_blocking_reads(Some(BlockingReads::unmapping()));
+        self.extents.iter().for_each(|(id, _)| self.pins.set(&self.indexes_of(id), ON_DISK));
+        self.dirty_ranges.iter().for_each(|it| self.pins.clear(&self.indexes_in(it), ON_DISK));
     }
 
     /// Ends the blocking reads, because the log changes further extents after a sync.

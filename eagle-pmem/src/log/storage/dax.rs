@@ -124,13 +124,14 @@ impl Log {
     /// Maps a part of the file, on persistent memory.
     pub(super) fn map_growth(&mut self, range: Range<u64>) -> Result<(), PoolError> {
         if let (Some(file), true) = (&self.file, self.domain.is_dax()) {
+            let path = file.path().to_owned();
             let to_error =
-                |source| PoolError::File { path: file.path().to_owned(), operation: "map", source };
+                |source| PoolError::File { path: path.clone(), operation: "map", source };
             let len = file.file().metadata().map_err(to_error)?.len();
             if len < range.end {
                 return Err(to_error(std::io::ErrorKind::UnexpectedEof.into()));
             }
-            self.mapping.map_shared(file.file(), range, self.dax_sharing).map_err(to_error)?;
+            self.remap_to_file(range).map_err(to_error)?;
         }
         Ok(())
     }

@@ -170,6 +170,9 @@ impl Log {
     /// Whether a record may be read, for a caller that can wait for the disk. A view has to ask
     /// before it reads a record. It verifies all, because their pages may leave memory at any time.
     pub fn is_intact(&self, offset: PoolOffset) -> bool {
+        if self.is_view() {
+            self.assert_readable(offset);
+        }
         let (state, start) = (&self.verification, offset.byte_offset());
         let record = match state.view_extents.get(self.extents.index_of(start) as usize) {
             Some(bounds) => self.parse_at(offset, *bounds).ok(),
@@ -177,7 +180,7 @@ impl Log {
         };
         match record {
             Some(record) => self.track_read(start..start + record.stored_bytes() as u64),
-            None if self.view_guard.is_some() => {
+            None if self.is_view() => {
                 state.found_by_view.store(offset.raw(), Ordering::Relaxed);
             }
             None => {}

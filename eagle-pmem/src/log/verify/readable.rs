@@ -7,8 +7,8 @@
 
 use crate::extent::ExtentId;
 use crate::layout::PAGE_BYTES;
-use crate::log::{DamagedRange, Log};
-use crate::mapping::{fault, page_bytes};
+use crate::log::{DamagedRange, Log, pin::ExtentChange};
+use crate::mapping::fault;
 use crate::record::{Record, RecordError};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -221,18 +221,18 @@ impl Log {
         let (None, Some(pool)) = (self.try_bytes(range.clone()), &self.file) else {
             return Ok(false);
         };
-        let system_page = page_bytes() as u64;
+        let (file, may_write) = (pool.shared_file(), pool.may_write());
         for page in self.unreadable_pages(&range).collect::<Vec<_>>() {
+            self.assert_allowed(ExtentChange::Overwrite, &page);
             if self.domain.is_dax() {
-                overwrite_bad_block(pool.file(), page.start)?;
-                self.mapping.map_shared(pool.file(), page.clone(), self.dax_sharing)?;
+                overwrite_bad_block(&file, page.start)?;
+                self.remap_to_file(page.clone())?;
             } else {
-                let start = page.start / system_page * system_page;
-                if !self.mapping.remap_to_anonymous(start..start + system_page) {
+                if !self.replace_unreadable_page(&page) {
                     return Err(io::ErrorKind::OutOfMemory.into());
                 }
-                if pool.may_write() {
-                    overwrite_bad_block(pool.file(), page.start)?;
+                if may_write {
+                    overwrite_bad_block(&file, page.start)?;
                 }
             }
             self.verification.probes.iter().for_each(|it| it.set_passed(pages_of(&page), true));

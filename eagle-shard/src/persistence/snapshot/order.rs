@@ -7,7 +7,7 @@
 
 use std::{cell::RefCell, ops::Range};
 
-use eagle_pmem::{Log, ReadPlan};
+use eagle_pmem::Log;
 
 use crate::{
     call::DbId,
@@ -47,10 +47,14 @@ pub(super) fn batch_ranges(log: &Log, key_index: &Dash) -> Vec<Range<u32>> {
     ranges
 }
 
-/// The records that writing all keys of a frozen shard reads.
-pub(super) fn plan_reads(shard: &Shard) -> ReadPlan {
-    let (log, plan) = (&shard.log, RefCell::new(ReadPlan::default()));
-    let add = |record, step| plan.borrow_mut().add(log, record, step);
+/// By extent index: the first step that no longer reads a record which starts there.
+pub(super) fn plan_reads(shard: &Shard) -> Vec<u64> {
+    let (log, plan) = (&shard.log, RefCell::new(Vec::new()));
+    let add = |record, step: u64| {
+        let (index, plan) = (log.extent_index(record) as usize, &mut *plan.borrow_mut());
+        plan.resize(plan.len().max(index + 1), 0);
+        plan[index] = (step + 1).max(plan[index]);
+    };
     let (has_patches, has_elements) = (shard.patches.len() > 0, shard.collections.tables().next());
     let may_have_parts = |entry: &IndexEntry| {
         has_patches

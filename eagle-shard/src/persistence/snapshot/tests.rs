@@ -138,7 +138,7 @@ impl RandomWorkload {
 fn digests_of(frozen: &mut FrozenShard, now: UnixMs) -> Vec<DataDigest> {
     let ids: Vec<_> = frozen.shard.collections.tables().map(|(id, _)| id).collect();
     for id in ids {
-        frozen.shard.collections.build_ordered_index(&frozen.shard.log, id);
+        frozen.shard.set_ordered(id, true);
     }
     (0..DATABASES).map(|db| frozen.shard.digest(DbId(db), now)).collect()
 }
@@ -194,10 +194,10 @@ fn compare(in_place: bool, seed: u64) {
         assert_eq!(keys, header.sizes.iter().map(|(_, keys, _)| keys).sum::<u64>());
         // The same again, while the shard reuses what the reader has passed.
         let mut again = RdbWriter::begin(Vec::new(), &header);
-        frozen.release_while_writing();
-        frozen.write(&mut again, || (0..8).for_each(|_| workload.step())).expect("a Vec");
+        frozen
+            .write_and_release(&mut again, || (0..8).for_each(|_| workload.step()))
+            .expect("a Vec");
         assert!(again.finish(&[]).expect("a Vec") == file.finish(&[]).expect("a Vec"));
-        drop(frozen);
         workload.shard.commit();
         assert_eq!(workload.shard.snapshot_pinned_bytes(), 0);
         workload.shard.check().expect("the log's accounts");
@@ -256,16 +256,34 @@ fn a_snapshot_releases_what_it_has_passed() {
             }
         };
         let mut file = RdbWriter::begin(Vec::new(), &header_of(&cut, &[]));
-        let mut frozen = FrozenShard::open(cut, &index.expect("whole")).expect("its index");
+        let frozen = FrozenShard::open(cut, &index.expect("whole")).expect("its index");
         let (mut key, mut peak) = (0, 0);
-        frozen.release_while_writing();
         let overwrite = || {
             assert!(workload.set(key));
             (key, peak) = (key + 1, workload.shard.snapshot_pinned_bytes().max(peak));
         };
-        frozen.write(&mut file, overwrite).expect("a Vec");
+        frozen.write_and_release(&mut file, overwrite).expect("a Vec");
         assert_eq!((file.keys(), peak), (20_000, 256 << 10), "in place: {in_place}");
     }
+}
+
+#[test]
+fn the_index_of_another_cut_is_refused() {
+    // The first cut does not pin the records that the second index names.
+    let mut workload = RandomWorkload::new(true, 3);
+    let [first, second] = [1, 2].map(|number| {
+        assert!(workload.set(number));
+        workload.shard.start_snapshot(number.into());
+        *workload.shard.take_snapshot_cut().expect("a cut")
+    });
+    let index = loop {
+        workload.shard.run_background(workload.now, WorkBudget { records: 99, is_idle: true });
+        if let Some((index, _)) = workload.shard.take_snapshot_bytes(usize::MAX) {
+            break MappedCheckpoint::from_bytes(&index, first.log_position.pool_id).expect("whole");
+        }
+    };
+    assert!(FrozenShard::open(first, &index).is_none());
+    assert!(FrozenShard::open(second, &index).is_some());
 }
 
 #[test]

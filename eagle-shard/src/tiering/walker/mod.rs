@@ -129,7 +129,7 @@ impl Shard {
         if !self.log.is_tiered() || clock.0.abs_diff(walker.released_at.0) < RELEASE_INTERVAL_MS {
             return;
         }
-        let is_pinned = self.log.has_guards();
+        let is_pinned = self.log.has_views();
         if is_pinned || walker.was_pinned {
             self.log.release_cold_pages();
         }

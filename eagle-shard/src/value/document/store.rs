@@ -133,7 +133,7 @@ impl Shard {
             let short = (SHORT_SCAN_TOKENS, limit.1);
             let part = self.scan_subtree(found, prefix.forward_steps(), short)?;
             // The outline of a view would serve no other command.
-            if part.is_some() || len <= SHORT_SCAN_TOKENS || self.log.view_guard().is_some() {
+            if part.is_some() || len <= SHORT_SCAN_TOKENS || self.log.is_view() {
                 return Ok(part);
             }
             let outline = self.collections.replace_outline(id, None);

@@ -108,10 +108,12 @@ impl Shard {
     pub(in crate::value) fn append_chunk(&mut self, id: CollectionId, index: usize, chunk: &[u8]) {
         // In a memory-only log, the space of a dead chunk of the same length may have been kept.
         if let Some(offset) = self.reuse_chunk(id, index, chunk.len()) {
-            self.log.fill_value(offset, |buffer| {
+            let fill = |buffer: &mut [u8]| {
                 buffer.copy_from_slice(chunk);
                 chunk.len()
-            });
+            };
+            // SAFETY: a chunk is only reused if its extent has no reader.
+            unsafe { self.log.fill_value(offset, fill) };
             return self.set_chunk(id, index, offset);
         }
         let key = (index as u32).to_le_bytes();

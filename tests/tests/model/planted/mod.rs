@@ -18,6 +18,7 @@ mod migration;
 mod moves;
 mod order;
 mod power_loss;
+mod readers;
 mod replicas;
 mod replies;
 mod rewind;
@@ -61,6 +62,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(moves::MUTATIONS)
         .chain(order::MUTATIONS)
         .chain(power_loss::MUTATIONS)
+        .chain(readers::MUTATIONS)
         .chain(replicas::MUTATIONS)
         .chain(replies::MUTATIONS)
         .chain(rewind::MUTATIONS)

@@ -78,15 +78,4 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         mutated: "Some(UnixMs::MAX.0)",
         found_by: BACKGROUND,
     },
-    SourceMutation {
-        name: "a snapshot unmaps an extent that was freed before it began",
-        file: "eagle-pmem/src/log/pin.rs",
-        original: "guard.pins(indexes, sequence, taken)",
-        mutated: "guard.pins(indexes, sequence, NOT_FREED)",
-        found_by: DetectingTest {
-            file: "tests/tests/model/tiering/readers.rs",
-            target: "--test model",
-            name: "tiering::readers::overlapping_readers_change_no_record",
-        },
-    },
 ];

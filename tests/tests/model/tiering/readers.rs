@@ -3,7 +3,7 @@
 
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
-use eagle_pmem::{Log, LogConfig, PoolFile, PoolOffset, ReadPlan, RecordKind, RecordParts};
+use eagle_pmem::{Log, LogConfig, PinnedBytes, PoolFile, PoolOffset, RecordKind, RecordParts};
 use eagle_tests::first_seeds;
 use fastrand::Rng;
 
@@ -14,7 +14,7 @@ const VALUE_BYTES: usize = 20_000;
 /// A snapshot unmaps pages after each 2 MiB, so the log must be larger.
 const RECORDS: usize = 150;
 const READERS_MAX: usize = 4;
-const STEPS: usize = 300;
+const STEPS: usize = 400;
 
 /// A record, and the byte that fills its value.
 type StoredValue = (PoolOffset, u8);
@@ -30,7 +30,6 @@ struct ViewReader {
     view: Log,
     values: Vec<StoredValue>,
     read_count: usize,
-    has_plan: bool,
 }
 
 struct ReaderFixture {
@@ -38,6 +37,7 @@ struct ReaderFixture {
     file: File,
     values: Vec<StoredValue>,
     readers: Vec<ViewReader>,
+    references: Vec<(PinnedBytes, u8)>,
     rng: Rng,
 }
 
@@ -50,7 +50,14 @@ impl ReaderFixture {
         log.end_scan(scan);
         let rng = Rng::with_seed(seed);
         let file = File::options().write(true).open(dir.join("pool")).expect("it exists");
-        let mut fixture = Self { log, file, values: Vec::new(), readers: Vec::new(), rng };
+        let mut fixture = Self {
+            log,
+            file,
+            values: Vec::new(),
+            readers: Vec::new(),
+            references: Vec::new(),
+            rng,
+        };
         (0..4).for_each(|_| fixture.sync());
         fixture.log.set_tiering(seed % 4 != 3);
         fixture.refill();
@@ -93,16 +100,13 @@ impl ReaderFixture {
     /// Starts the reader of a command or of a snapshot.
     fn add_reader(&mut self) {
         let (is_brief, values) = (self.rng.bool(), self.values.clone());
-        let mut view = if is_brief { self.log.brief_view() } else { self.log.read_only_view() };
-        let has_plan = !is_brief && !view.reads_from_disk();
+        let view = if is_brief { self.log.brief_view() } else { self.log.read_only_view() };
+        // SAFETY: it reads each of these values once, before it releases its extent.
+        let mut view = unsafe { view.into_log() };
         if is_brief {
             assert!(view.verify_records(&mut values.iter().map(|value| value.0)));
-        } else if has_plan {
-            let mut plan = ReadPlan::default();
-            (0..).zip(&values).for_each(|(step, value)| plan.add(&view, value.0, step));
-            view.view_guard().expect("a guard").set_plan(plan);
         }
-        self.readers.push(ViewReader { view, values, read_count: 0, has_plan });
+        self.readers.push(ViewReader { view, values, read_count: 0 });
     }
 
     fn advance_reader(&mut self) {
@@ -115,14 +119,33 @@ impl ReaderFixture {
         if end == RECORDS {
             self.readers.remove(nth);
             assert_intact(&self.log, &self.values);
-        } else if reader.has_plan {
-            reader.view.view_guard().expect("a guard").advance_to(end as u64);
+        } else if self.rng.bool() {
+            let rest = reader.values[end..].iter().map(|value| reader.view.extent_index(value.0));
+            let needed = Vec::from_iter(rest);
+            reader.view.retain_pins(|index| needed.contains(&index));
+        }
+    }
+
+    /// Reads all references, drops the recalled ones and some others, and takes new ones.
+    fn renew_references(&mut self) {
+        self.references.retain(|(bytes, byte)| {
+            assert!(**bytes == [*byte; VALUE_BYTES], "{bytes:?} have changed");
+            !bytes.is_recalled() && self.rng.u8(..4) > 0
+        });
+        for from in [0, RECORDS - 12] {
+            let (offset, byte) = self.values[self.rng.usize(from..RECORDS)];
+            if let Some(bytes) = self.log.pin_bytes(self.log.read(offset).value()) {
+                assert!(
+                    !self.log.is_cold(offset) && !self.log.make_cold(self.log.extent_of(offset))
+                );
+                self.references.push((bytes, byte));
+            }
         }
     }
 
     fn step(&mut self) {
         let extent = self.log.extent_of(self.values[self.rng.usize(..RECORDS)].0);
-        match self.rng.u8(..14) {
+        match self.rng.u8(..18) {
             0..4 => self.replace_values(),
             4..7 => (0..self.rng.u8(1..5)).for_each(|_| self.sync()),
             7..9 if self.readers.len() < READERS_MAX => self.add_reader(),
@@ -130,6 +153,9 @@ impl ReaderFixture {
             11 if self.log.is_tiered() => _ = self.log.make_cold(extent),
             12 => _ = self.log.fetch_extent(extent),
             13 => _ = self.log.move_pinned_to_disk(),
+            14..16 => self.renew_references(),
+            16 => self.log.release_cold_pages(),
+            17 => while self.log.reduce_memory() {},
             _ => {}
         }
     }
@@ -147,6 +173,7 @@ fn overlapping_readers_change_no_record() {
         while !fixture.readers.is_empty() {
             fixture.advance_reader();
         }
+        fixture.references.clear();
         fixture.sync();
         assert_eq!(fixture.log.bytes_pinned(), 0);
     }
