@@ -39,9 +39,13 @@ const TOP_LEVEL: [&str; 10] = [
     "tests",
 ];
 /// Where `unsafe` is allowed. A lint requires a SAFETY comment on each block.
-const UNSAFE_ALLOWED: [&str; 16] = [
+const UNSAFE_ALLOWED: [&str; 21] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
+    "eagle-shard/src/offload/view.rs",
+    "eagle-shard/src/persistence/snapshot.rs",
+    "eagle-shard/src/value/incoming.rs",
+    "eagle-shard/src/value/large/change.rs",
     "eagle-node/build.rs",
     "eagle-node/src/client/tls_proxy.rs",
     "eagle-node/src/cluster/raft/store_file.rs",
@@ -56,6 +60,7 @@ const UNSAFE_ALLOWED: [&str; 16] = [
     "eagle-node/src/script/stack/",
     "eagle-node/src/shared/published.rs",
     "tests/src/sim/holding.rs",
+    "tests/tests/model/tiering/readers.rs",
 ];
 /// The maximum file length. A longer file surely covers two concepts.
 const LINES_MAX: usize = 800;
