@@ -7,6 +7,7 @@
 //! | `damage` | a record that is damaged in the file |
 //! | `large_values` | snapshots and removals of more than fits in memory |
 //! | `migration` | slots that move to another node |
+//! | `readers` | snapshots, full syncs, backups and offloaded commands, while extents are reused |
 //! | `search` | queries and indexing |
 //! | `transactions` | scripts and transactions over several shards |
 //! | `vector_sets` | the graph of a vector set |
@@ -15,6 +16,7 @@ mod capacity;
 mod damage;
 mod large_values;
 mod migration;
+mod readers;
 mod search;
 mod transactions;
 mod vector_sets;
