@@ -312,8 +312,9 @@ impl FrozenShard {
         file: &mut RdbWriter<W>,
         on_key: impl FnMut(),
     ) -> io::Result<()> {
-        self.passed_at =
-            (!self.shard.log.reads_from_disk()).then(|| order::plan_reads(&self.shard));
+        if !self.shard.log.reads_from_disk() {
+            self.passed_at = order::plan_reads(&self.shard);
+        }
         self.write(file, on_key)
     }
 

@@ -47,8 +47,9 @@ pub(super) fn batch_ranges(log: &Log, key_index: &Dash) -> Vec<Range<u32>> {
     ranges
 }
 
-/// By extent index: the first step that no longer reads a record which starts there.
-pub(super) fn plan_reads(shard: &Shard) -> Vec<u64> {
+/// By extent index: the first step that no longer reads a record which starts there. `None` if
+/// a key is damaged: the disk may deliver it later, and its parts are unknown.
+pub(super) fn plan_reads(shard: &Shard) -> Option<Vec<u64>> {
     let (log, plan) = (&shard.log, RefCell::new(Vec::new()));
     let add = |record, step: u64| {
         let (index, plan) = (log.extent_index(record) as usize, &mut *plan.borrow_mut());
@@ -65,9 +66,9 @@ pub(super) fn plan_reads(shard: &Shard) -> Vec<u64> {
         let entries = database.key_index.iter().map(|(_, entry)| entry);
         let entries = entries.inspect(|entry| add(offset_of(*entry), step_of(log, db, *entry)));
         for entry in PrefetchIter::new(log, entries.filter(may_have_parts), offset_of) {
-            // Of a damaged or excluded key, only this record is read.
-            let head = log.is_intact(offset_of(entry)).then(|| log.read(offset_of(entry)));
-            if let Some(head) = head.filter(|head| !shard.is_foreign_key(head.key())) {
+            // Of an excluded key, only this record is read.
+            let head = log.is_intact(offset_of(entry)).then(|| log.read(offset_of(entry)))?;
+            if !shard.is_foreign_key(head.key()) {
                 shard.find_part(head, |part| {
                     add(part, step_of(log, db, entry));
                     false
@@ -75,5 +76,5 @@ pub(super) fn plan_reads(shard: &Shard) -> Vec<u64> {
             }
         }
     }
-    plan.into_inner()
+    Some(plan.into_inner())
 }
