@@ -142,6 +142,19 @@ impl PoolMapping {
         pages.is_empty() || self.memory.replace(pages, self.huge_pages)
     }
 
+    /// Moves the whole pages of `source`, which then reads as zeros, to the range of the same size
+    /// and alignment at `target`. Both must be anonymous memory. Returns false, with nothing
+    /// changed, if the system cannot.
+    ///
+    /// # Safety
+    /// No sharer may read either range.
+    pub(crate) unsafe fn move_pages(&mut self, source: &Range<u64>, target: &Range<u64>) -> bool {
+        let (source, target) = (self.whole_pages(source), self.whole_pages(target));
+        assert_eq!(source.len(), target.len());
+        // It would split huge pages.
+        !self.huge_pages && !source.is_empty() && self.memory.move_pages(source.start, target)
+    }
+
     fn whole_pages(&self, range: &Range<u64>) -> Range<usize> {
         self.checked_len(range);
         let pages = releasable_pages(range.start, range.clone(), page_bytes() as u64);
@@ -380,6 +393,28 @@ mod system {
                 policy.apply(mapped.cast(), range.len());
             }
             Ok(())
+        }
+
+        /// A move to a fixed address first unmaps its target, and may then refuse the source. So
+        /// the pages first move to an address that the system chooses. Linux 5.7 can do that.
+        pub(super) fn move_pages(&mut self, source: usize, target: Range<usize>) -> bool {
+            let [from, to] = [source, target.start].map(|at| self.base().wrapping_add(at));
+            let (len, anywhere) = (target.len(), std::ptr::null_mut::<u8>());
+            let [keep, fixed] =
+                [libc::MREMAP_DONTUNMAP, libc::MREMAP_FIXED].map(|it| it | libc::MREMAP_MAYMOVE);
+            // SAFETY: both ranges are within our own mapping, and stay mapped. No reference into
+            // them exists. Only this function knows the temporary address.
+            unsafe {
+                let pages = libc::mremap(from.cast(), len, len, keep, anywhere);
+                if pages != libc::MAP_FAILED
+                    && libc::mremap(pages, len, len, fixed, to) == libc::MAP_FAILED
+                {
+                    libc::munmap(pages, len);
+                    // This fails if the kernel has run out of memory after it unmapped the target.
+                    assert!(libc::msync(to.cast(), len, libc::MS_ASYNC) == 0, "the pool has a gap");
+                }
+                pages != libc::MAP_FAILED
+            }
         }
 
         pub(super) fn discard_pages(&mut self, range: Range<usize>) {

@@ -284,13 +284,14 @@ impl Log {
             && self.extents.bytes_free_resident() == resident_before
             && !self.domain.is_dax()
             && !self.file_mapped.contains(id.raw());
+        let has_pages = prefaults && count == 1 && self.reuse_freed_pages(id.raw());
         let cursor = &mut self.append_cursors[target as usize];
         *cursor = AppendCursor {
             next,
             fast_path_end: next,
             end: self.extents.records_limit(id),
             checksummed_to: next,
-            prefaulted_to: if prefaults { next } else { u64::MAX },
+            prefaulted_to: if prefaults && !has_pages { next } else { u64::MAX },
             is_rest_released: false,
             seed: self.extents.get(id).seed,
             extent: id,

@@ -409,11 +409,12 @@ impl Log {
         true
     }
 
-    /// Releases a freed extent that waits for a write, if more of them wait than may stay resident.
+    /// Releases a freed extent that waits for a write, if more have pages than may stay resident.
     fn release_before_write(&mut self) -> bool {
         let is_possible = !self.domain.is_dax() && !self.is_tiered();
         let Some(sync) = self.durability.as_mut().filter(|_| is_possible) else { return false };
-        if self.extents.may_stay_resident(sync.freed_extents.unreleased_count().saturating_sub(1)) {
+        let kept = sync.freed_extents.unreleased_count() + sync.freed_extents.resident();
+        if self.extents.may_stay_resident(kept.saturating_sub(1)) {
             return false;
         }
         let Some(index) = sync.freed_extents.release_early() else { return false };

@@ -132,6 +132,20 @@ impl FreedExtents {
         Some(extent.index)
     }
 
+    /// An extent that has all its pages, although no write will read them.
+    pub(crate) fn with_spare_pages(&self) -> Option<u32> {
+        let waiting = &self.steps[FreeStep::AwaitWrite as usize];
+        let early = self.releasable.back().map(|number| waiting[number - self.written_count].index);
+        self.resident.last().copied().or(early)
+    }
+
+    /// Notes that its pages are gone.
+    pub(crate) fn take_spare_pages(&mut self) {
+        if self.resident.pop().is_none() {
+            self.release_early();
+        }
+    }
+
     /// Records that the commit up to `position` is written. `syncs` is the number of syncs started.
     pub(crate) fn on_written(&mut self, position: LogPosition, syncs: u64) {
         while let Some(extent) =

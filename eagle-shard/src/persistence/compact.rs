@@ -80,6 +80,9 @@ const EXTENTS_MIN: u64 = 4;
 /// than a percent of a core.
 const RESIDENT_FREE_MS: u64 = 250;
 const FAULTED_BYTES_PER_SECOND: u64 = 8 << 20;
+/// At any rate, so many freed extents of a file keep their pages for the next ones that are opened.
+const SPARE_EXTENTS: u64 = 4;
+const SPARE_BYTES_MAX: u64 = 4 << 20;
 /// An extent is only compacted when at least this percentage of it is dead. Below that, writes are
 /// rejected rather than copying fifty bytes for each byte reclaimed.
 pub(crate) const DEAD_PERCENT_MIN: u8 = 2;
@@ -406,7 +409,8 @@ impl Shard {
             }
         };
         let extent = self.config.extent_size as u64;
-        let resident = needed.max(extent).min(self.resident_free_bytes_max());
+        let spare = self.log.file().map_or(0, |_| SPARE_BYTES_MAX.min(SPARE_EXTENTS * extent));
+        let resident = needed.max(spare).max(extent).min(self.resident_free_bytes_max());
         self.log.set_resident_limit((resident >> extent.ilog2()) as usize);
     }
 

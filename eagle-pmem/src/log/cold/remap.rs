@@ -18,6 +18,8 @@ use std::ops::Range;
 /// because they free memory.
 const ANONYMOUS_PERCENT_MAX: u64 = 60;
 const FILE_PERCENT_MAX: u64 = 80;
+/// Moved pages are a mapping of their own, and only save time.
+const MOVED_PERCENT_MAX: u64 = 25;
 
 /// The extents that map the file.
 pub(in crate::log) struct FileMappedExtents {
@@ -98,6 +100,23 @@ impl Log {
             self.prepare_overwrite(bytes);
             self.cold.count_stall();
         }
+    }
+
+    /// Gives an extent that is being opened the pages of a freed one, whose place in the file is
+    /// only reusable after two syncs. That saves faulting in and zeroing new pages. The old records
+    /// in them are invalid, as in any reused extent.
+    pub(in crate::log) fn reuse_freed_pages(&mut self, opened: u32) -> bool {
+        let freed = self.durability.as_ref().and_then(|sync| sync.freed_extents.with_spare_pages());
+        let is_moved = freed.is_some_and(|freed| {
+            self.file.is_some()
+                && !self.file_mapped.contains(freed)
+                && self.file_mapped.limit.allows_split(MOVED_PERCENT_MAX)
+                && self.move_pages(freed, opened)
+        });
+        if is_moved && let Some(sync) = &mut self.durability {
+            sync.freed_extents.take_spare_pages();
+        }
+        is_moved
     }
 
     /// Gives anonymous memory to holes of the file, which read as zeros anyway.
@@ -225,6 +244,35 @@ mod tests {
         assert!(all[20..].iter().all(|offset| log.read(*offset).value() == [2; VALUE_BYTES]));
         sync(&mut log);
         assert!(!log.has_pending_free() && log.bytes_unreleased() == 0);
+    }
+
+    #[test]
+    fn freed_pages_move_to_the_next_extent_while_mappings_are_plenty() {
+        // The first extent is synced. The second has a reader, and the write still needs the third.
+        static LIMITS: [MappingLimit; 2] = [MappingLimit::new(1000), MappingLimit::new(1)];
+        let mut probe = crate::mapping::PoolMapping::anonymous(1 << 20, false).unwrap();
+        // SAFETY: it is not shared.
+        let can_move = unsafe { probe.move_pages(&(4096..65_536), &(69_632..131_072)) };
+        for (limit, moves) in LIMITS.iter().zip([can_move, false]) {
+            let dir = tempfile::tempdir().unwrap();
+            let mut log = open_log(dir.path());
+            log.file_mapped.limit = limit;
+            let old = [1, 2, 9, 9, 9].map(|byte| append(&mut log, byte));
+            sync(&mut log);
+            let (pinned, unwritten) =
+                (log.pin_bytes(log.read(old[1]).value()), append(&mut log, 3));
+            [old[0], old[1], unwritten].into_iter().for_each(|offset| log.mark_dead(offset));
+            let found = [(); 3].map(|()| {
+                let parts = RecordParts::new(RecordKind::String, b"key", &[]);
+                let unfilled = log.append_with(&parts, VALUE_BYTES, |_| {});
+                log.read(unfilled).value()[VALUE_BYTES / 2]
+            });
+            assert_eq!(found, [u8::from(moves), 0, 0]);
+            assert_eq!(log.read(unwritten).value(), [3; VALUE_BYTES]);
+            assert_eq!(*pinned.unwrap(), [2; VALUE_BYTES]);
+            sync(&mut log);
+            assert!(!log.has_pending_free() && log.bytes_unreleased() == 0);
+        }
     }
 
     #[test]

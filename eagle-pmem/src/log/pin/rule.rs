@@ -2,7 +2,8 @@
 //! drops or replaces pages of a log is made here, after [`Log::allows`].
 
 use super::{HELD, ON_DISK, POISONED, RECALLED, REFERENCES, VIEWS};
-use crate::{ExtentId, ExtentState, Log, PoolOffset, layout::SUPERBLOCKS_BYTES};
+use crate::layout::{PAGE_BYTES, SUPERBLOCKS_BYTES};
+use crate::{ExtentId, ExtentState, Log, PoolOffset};
 use std::{io, ops::Range};
 
 /// A change to bytes of a pool that a reader could notice.
@@ -85,6 +86,15 @@ impl Log {
         self.assert_allowed(ExtentChange::Discard, &(free_start..slice.end));
         // SAFETY: nothing reads them.
         unsafe { self.mapping.release_slice(free_start, slice) };
+    }
+
+    /// Moves the pages of a freed extent to one that is being opened, except that of the header.
+    pub(in crate::log) fn move_pages(&mut self, freed: u32, opened: u32) -> bool {
+        let ranges = [freed, opened].map(|index| self.byte_range(&(index..index + 1)));
+        let ranges = ranges.map(|bytes| bytes.start + PAGE_BYTES..bytes.end);
+        ranges.iter().for_each(|bytes| self.assert_allowed(ExtentChange::Discard, bytes));
+        // SAFETY: nothing reads them.
+        unsafe { self.mapping.move_pages(&ranges[0], &ranges[1]) }
     }
 
     /// Replaces whole pages by zeros in anonymous memory. Returns false if the system refuses.
