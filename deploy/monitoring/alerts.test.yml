@@ -679,6 +679,24 @@ tests:
             exp_annotations:
               summary: "One host or zone has a majority of the voters in the cluster of a:9121: its loss stops the cluster"
               action: "'eagle-node cluster status' names it. Run nodes on at least three hosts, and in three zones if you set cluster-zone."
+  - name: EagleGroupsConcentrated
+    interval: 1m
+    input_series:
+      - series: 'eagle_cluster_groups_concentrated{instance="a:9121"}'
+        values: '0 0 2x20'
+      - series: 'eagle_cluster_is_leader{instance="a:9121"}'
+        values: '1x22'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: EagleGroupsConcentrated
+        exp_alerts: []
+      - eval_time: 13m
+        alertname: EagleGroupsConcentrated
+        exp_alerts:
+          - exp_labels: {severity: "warning", instance: "a:9121"}
+            exp_annotations:
+              summary: "Primaries in the cluster of a:9121 that share a host or zone with all their in-sync replicas: 2"
+              action: "'eagle-node cluster status' names them. Run 'eagle-node cluster rebalance', or add replicas elsewhere."
   - name: EagleNoReplicaInSync
     interval: 1m
     input_series: &in_sync

@@ -255,6 +255,13 @@ groups:
         annotations:
           summary: "One host or zone has a majority of the voters in the cluster of {{ $labels.instance }}: its loss stops the cluster"
           action: "'eagle-node cluster status' names it. Run nodes on at least three hosts, and in three zones if you set cluster-zone."
+      - alert: EagleGroupsConcentrated
+        expr: eagle_cluster_groups_concentrated > 0 and eagle_cluster_is_leader == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Primaries in the cluster of {{ $labels.instance }} that share a host or zone with all their in-sync replicas: {{ $value }}"
+          action: "'eagle-node cluster status' names them. Run 'eagle-node cluster rebalance', or add replicas elsewhere."
       - alert: EagleNoReplicaInSync
         expr: eagle_cluster_replicas_in_sync == 0 # Primaries of a cluster without any replica lack it.
         for: 1m

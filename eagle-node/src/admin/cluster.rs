@@ -66,8 +66,8 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
         let in_sync = group.in_sync.iter().filter(|node| *node != me).count();
         exposition.gauge(
             "eagle_cluster_replicas",
-            "Replicas of this node.",
-            group.replicas.len() as f64,
+            "Replicas of this node, except asynchronous ones.",
+            topology.sync_replicas(group).count() as f64,
         );
         exposition.gauge(
             "eagle_cluster_replicas_in_sync",
@@ -75,7 +75,22 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
             in_sync as f64,
         );
     }
+    write_placement(&cluster, exposition);
     write_links(view, &cluster, exposition);
+}
+
+fn write_placement(cluster: &cluster::ClusterView, exposition: &mut MetricsWriter) {
+    let concentrations = cluster.topology.group_concentrations();
+    exposition.gauge(
+        "eagle_cluster_groups_concentrated",
+        "Primaries that share one host or zone with all their in-sync replicas.",
+        concentrations.iter().map(|found| found.primaries.len()).sum::<usize>() as f64,
+    );
+    exposition.gauge(
+        "eagle_cluster_fault_tolerant",
+        "1 while the cluster would survive the loss of any one host or zone.",
+        flag(cluster.is_fault_tolerant()),
+    );
 }
 
 fn write_links(view: &AdminView, cluster: &cluster::ClusterView, exposition: &mut MetricsWriter) {
@@ -127,6 +142,7 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
             "slots": topology.slots_of(id).len(),
             "is_replica": primary.is_some(),
             "is_witness": addresses.is_some_and(|addresses| addresses.is_witness),
+            "is_async": topology.is_async(id),
             "primary": primary.map(|primary| primary.to_string()),
             "is_in_sync": group.is_some_and(|group| group.in_sync.contains(&id)),
             "lag_bytes": offsets.map(|(primary, own)| primary.saturating_sub(own)),
@@ -137,7 +153,6 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
             "silence_s": link.and_then(|link| silence_s(view, link)),
         })
     };
-    let concentration = topology.voter_concentration(&raft.voters);
     Some(json!({
         "failover_group": Some(&view.config.cluster.failover_group).filter(|name| !name.is_empty()),
         "leader": raft.leader.map(|leader| leader.to_string()),
@@ -145,7 +160,8 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
         "committed": raft.committed,
         "applied": raft.applied,
         "slots_assigned": topology.assigned_slot_count(),
-        "warnings": concentration.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "warnings": topology.placement_warnings(&raft.voters),
+        "is_fault_tolerant": cluster.is_fault_tolerant(),
         "nodes": topology.nodes().map(|known| node(known.id)).collect::<Vec<_>>(),
     }))
 }

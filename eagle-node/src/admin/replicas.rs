@@ -12,10 +12,10 @@ use crate::{
     topology::{ReplicaGroup, Topology},
 };
 
-/// Whether the primary of this group is expected to have a replica. A cluster without any replica
-/// was set up that way, and a node without slots has nothing to lose.
+/// Whether the primary of this group is expected to have a replica. A cluster without any
+/// synchronous replica was set up that way, and a node without slots has nothing to lose.
 pub(super) fn needs_replica(view: &AdminView, topology: &Topology, group: &ReplicaGroup) -> bool {
-    let has_replicas = |group: &ReplicaGroup| !group.replicas.is_empty();
+    let has_replicas = |group: &ReplicaGroup| topology.sync_replicas(group).next().is_some();
     has_replicas(group)
         || (view.config.cluster.is_failover_group() || topology.groups().any(has_replicas))
             && !topology.slots_of(group.primary).is_empty()

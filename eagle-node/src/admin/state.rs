@@ -150,8 +150,10 @@ pub(super) fn is_waiting_for_cluster(view: &AdminView) -> bool {
 fn out_of_sync_reason(view: &AdminView) -> Option<String> {
     let cluster = view.shared.cluster.view()?;
     let group = cluster.topology.group_of(cluster.me)?;
-    let is_behind = group.primary != cluster.me && !group.in_sync.contains(&cluster.me);
-    is_behind.then(|| {
+    // An asynchronous replica is never in sync, and only needs its link.
+    let is_current = group.in_sync.contains(&cluster.me)
+        || view.config.cluster.is_async && view.shared.primary_link.is_up();
+    (group.primary != cluster.me && !is_current).then(|| {
         let link = view.shared.primary_link.status();
         let reason = match (link.is_up, &*link.down_reason) {
             (true, _) => "it is catching up",

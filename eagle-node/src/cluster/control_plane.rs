@@ -16,10 +16,12 @@
 //! acknowledged writes may be lost. A *lease* is a primary's time-limited right to serve. A *tick*
 //! is 100 ms.
 
+mod peers;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::IpAddr,
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use super::{
@@ -28,7 +30,7 @@ use super::{
     raft::{
         log::{LogWrite, PersistedLog},
         member::{RaftMember, RaftTuning},
-        message::{self, RaftMessage},
+        message,
         routing::RouteTable,
     },
     replacement::ReplacementState,
@@ -167,6 +169,10 @@ pub struct ControlPlane {
     addresses: BTreeMap<u64, NodeAddress>,
     /// The addresses last seen in the topology.
     topology_addresses: BTreeMap<u64, NodeAddress>,
+    /// That topology. While this reference exists, a change moves it to a new allocation.
+    addressed_topology: Weak<Topology>,
+    /// The Raft IDs of its other nodes, in ascending order.
+    other_members: Vec<u64>,
     /// Which members are only reachable through another one.
     routes: RouteTable,
     /// Checksums of the Raft messages received since the last tick.
@@ -276,6 +282,8 @@ impl ControlPlane {
             tuning,
             addresses: BTreeMap::new(),
             topology_addresses: BTreeMap::new(),
+            addressed_topology: Weak::new(),
+            other_members: Vec::new(),
             routes: RouteTable::default(),
             seen_messages: BTreeSet::new(),
             pending_proposals: Vec::new(),
@@ -362,9 +370,7 @@ impl ControlPlane {
             // A forwarded message comes from the forwarder's address.
             self.addresses.insert(author, from);
         }
-        let author_id =
-            self.topology().nodes().map(|node| node.id).find(|id| id.raft_id() == author);
-        if let Some(author_id) = author_id {
+        if let Some(author_id) = self.topology().node_by_raft_id(author).map(|node| node.id) {
             self.elections.record_last_heard(author_id, self.now_tick);
         }
         self.routes.record_message(
@@ -393,6 +399,7 @@ impl ControlPlane {
         if cluster == self.identity.cluster {
             self.refresh_addresses();
             self.addresses.insert(node.raft_id(), address);
+            self.log_check.record_running(node);
         }
     }
 
@@ -448,6 +455,11 @@ impl ControlPlane {
         let ready = self.raft_member.next_ready()?;
         let write = StateWrite { log: ready.write, ..StateWrite::default() };
         Some(ControlReady { messages: self.route_messages(ready.messages), write })
+    }
+
+    /// Records how long a write has taken that was not empty. A slow leader hands over.
+    pub fn record_write_time(&mut self, elapsed_ms: u64) {
+        self.raft_member.record_write_time(elapsed_ms);
     }
 
     /// Called when the last batch's write is durable. Returns the messages to send.
@@ -518,9 +530,7 @@ impl ControlPlane {
     #[must_use]
     pub fn view(&self) -> ClusterView {
         let topology = Arc::clone(self.topology());
-        let ids_by_raft_id: BTreeMap<u64, NodeId> =
-            topology.nodes().map(|node| (node.id.raft_id(), node.id)).collect();
-        let to_node_id = |id: &u64| ids_by_raft_id.get(id).copied();
+        let to_node_id = |id: &u64| topology.node_by_raft_id(*id).map(|node| node.id);
         let pool_state = self.pool_state();
         let raft = RaftStatus {
             term: self.raft_member.term(),
@@ -755,43 +765,5 @@ impl ControlPlane {
             address,
             request,
         });
-    }
-
-    /// Updates the addresses of members that have changed in the topology.
-    fn refresh_addresses(&mut self) {
-        let topology = Arc::clone(self.topology());
-        for node in topology.nodes() {
-            let (member, address) = (node.id.raft_id(), bus_address_of(node));
-            if self.topology_addresses.get(&member) != Some(&address) {
-                self.topology_addresses.insert(member, address.clone());
-                self.addresses.insert(member, address);
-            }
-        }
-    }
-
-    /// The last known address of each other node, which may be newer than the topology's.
-    pub(super) fn addresses_of_other_nodes(&mut self) -> Vec<(NodeId, NodeAddress)> {
-        self.refresh_addresses();
-        let others = self.topology().nodes().filter(|node| node.id != self.identity.id);
-        others.map(|node| (node.id, self.addresses[&node.id.raft_id()].clone())).collect()
-    }
-
-    /// Routes messages. Messages to members with an unknown address are dropped.
-    fn route_messages(&mut self, messages: Vec<RaftMessage>) -> Vec<(NodeAddress, Vec<u8>)> {
-        if messages.is_empty() {
-            return Vec::new();
-        }
-        self.refresh_addresses();
-        let me = self.raft_member.id();
-        let members = self.topology().nodes().map(|node| node.id.raft_id());
-        let others: Vec<u64> = members.filter(|member| *member != me).collect();
-        let mut addressed = Vec::new();
-        for RaftMessage { to, bytes, is_response } in messages {
-            let choice = self.routes.choose(to, is_response, &others, self.now_tick, &mut self.rng);
-            let hops = choice.is_direct.then_some(to).into_iter().chain(choice.via);
-            let addresses = hops.filter_map(|hop| self.addresses.get(&hop));
-            addressed.extend(addresses.map(|address| (address.clone(), bytes.clone())));
-        }
-        addressed
     }
 }

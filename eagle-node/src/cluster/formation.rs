@@ -58,7 +58,7 @@ pub enum FormationState {
     Loading,
     /// It has no data, and may found a group.
     Empty,
-    /// It founds no group: it is a witness, or was removed from one.
+    /// It founds no group: it is a witness, is empty and asynchronous, or was removed from one.
     Passive,
     /// It has data of its own, and no group.
     HasData,
@@ -157,6 +157,7 @@ impl ControlPlane {
             _ if is_passive => FormationState::Passive,
             None => FormationState::Loading,
             Some(true) => FormationState::HasData,
+            Some(false) if self.local_node.addresses.is_async => FormationState::Passive,
             Some(false) => FormationState::Empty,
         }
     }

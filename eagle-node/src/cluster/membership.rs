@@ -47,6 +47,8 @@ use crate::{
 const RETRY_TICKS: u64 = 5;
 /// Ticks without a leader after which a node asks whether it was forgotten.
 const LEADERLESS_TICKS: u64 = 30;
+/// Ticks between those requests after the first few. In an outage, all nodes send them.
+const MEMBERSHIP_BACKOFF_TICKS: u64 = 20;
 /// Ticks after which a forgotten node leaves without confirmation.
 const LEAVE_TIMEOUT_TICKS: u64 = 600;
 /// How many join proposals of other nodes are remembered.
@@ -604,7 +606,7 @@ impl ControlPlane {
                     started_at: self.now_tick,
                 };
             }
-            JoinState::Settled if is_due && self.is_leaderless() => self.check_membership(),
+            JoinState::Settled if is_due && self.is_leaderless() => self.poll_membership(),
             JoinState::Settled if self.is_failover_group() => {}
             JoinState::Settled => self.contact_seed_nodes(),
         }
@@ -644,6 +646,13 @@ impl ControlPlane {
             _ => {}
         }
         self.notify_waiter(waiter, Err(ClusterChangeError::Undecided));
+    }
+
+    fn poll_membership(&mut self) {
+        let is_recent = self.leaderless_ticks() < LEADERLESS_TICKS + MEMBERSHIP_BACKOFF_TICKS;
+        if is_recent || self.now_tick.is_multiple_of(MEMBERSHIP_BACKOFF_TICKS) {
+            self.check_membership();
+        }
     }
 
     /// Asks another node whether this one is still a member.

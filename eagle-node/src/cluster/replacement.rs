@@ -30,7 +30,7 @@ use crate::topology::{GroupId, NodeId, SlotSet, Topology, TopologyEntry, Topolog
 
 /// Ticks between topology requests, and between proposals.
 const RETRY_TICKS: u64 = 5;
-/// Ticks for which the predecessor must be silent. A live node sends a heartbeat every second.
+/// Ticks for which the predecessor must be silent. A live node is heard every two seconds.
 const SILENT_TICKS: u64 = 25;
 
 /// The progress of a replacement.

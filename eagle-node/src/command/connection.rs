@@ -208,7 +208,8 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config, is_primary: bool) {
     let reply = &mut call.reply;
-    reply.map(7);
+    let zone = config.cluster.reported_zone();
+    reply.map(7 + usize::from(!zone.is_empty()));
     reply.bulk(b"server");
     reply.bulk(b"redis");
     reply.bulk(b"version");
@@ -226,6 +227,10 @@ fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config, is_primary: bool)
     reply.bulk(if is_primary { b"master" } else { b"replica" });
     reply.bulk(b"modules");
     reply.array(0);
+    if !zone.is_empty() {
+        reply.bulk(b"availability_zone");
+        reply.bulk(zone.as_bytes());
+    }
 }
 
 /// Validates a client name. It must be printable and without spaces, so that `CLIENT LIST` stays

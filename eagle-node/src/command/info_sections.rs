@@ -135,6 +135,8 @@ fn server(node: &InfoContext<'_, ()>, text: &mut String) {
     write_field(text, "executable", &shared.host.executable);
     write_field(text, "config_file", &config.config_file);
     write_field(text, "io_threads_active", 0);
+    let zone = config.cluster.reported_zone().replace(['\r', '\n'], " ");
+    write_field(text, "availability_zone", zone);
     let mut listeners = Vec::new();
     let binds: String = config.bind.iter().map(|address| format!("bind={address},")).collect();
     if config.port != 0 {

@@ -436,6 +436,9 @@ impl Config {
             false if cluster.is_witness => {
                 ("cluster-witness", "only a failover group has witnesses; set failover-group")
             }
+            true if cluster.is_witness && cluster.is_async => {
+                ("cluster-replica-async", "a witness must vote; remove one of the two")
+            }
             false if cluster.sentinel_port > 0 => {
                 ("sentinel-port", "it names the primary of a failover group; set failover-group")
             }

@@ -160,6 +160,12 @@ pub struct ClusterSettings {
     pub no_failover: bool,
     /// The node's failure domain, empty for none.
     pub zone: String,
+    /// The zone that clients are told, empty for the failure domain.
+    pub availability_zone: String,
+    /// The name of the node's machine, empty for the announced address.
+    pub machine: String,
+    /// Whether the node stays out of the in-sync set and of the voters.
+    pub is_async: bool,
     /// Whether a new node takes its share of the slots automatically: 0 no, 1 yes.
     pub auto_rebalance: u8,
     /// The wanted number of replicas of each primary, or -1 for any.
@@ -197,6 +203,21 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// The zone by which voters and replicas are spread.
+    pub(crate) fn placement_zone(&self) -> &str {
+        if self.zone.is_empty() { &self.availability_zone } else { &self.zone }
+    }
+
+    /// The zone in `INFO` and `HELLO`.
+    pub(crate) fn reported_zone(&self) -> &str {
+        if self.availability_zone.is_empty() { &self.zone } else { &self.availability_zone }
+    }
+
+    /// Whether the node never becomes a primary automatically.
+    pub(crate) fn declines_failover(&self) -> bool {
+        self.no_failover || self.is_async
+    }
+
     /// Whether the node is in a failover group: a primary and its replicas that fail over like a
     /// cluster, and look like standalone servers.
     #[inline]

@@ -54,12 +54,15 @@ pub(super) struct ClusterArgs {
 enum ClusterAction {
     /// Shows the leader, the nodes with their slots and releases, and unreachable nodes.
     Status(ServerArgs),
-    /// Spreads the slots evenly over all primaries, or their keys or memory.
+    /// Spreads the slots over all primaries, and replicas and primaries over zones and hosts.
     #[command(after_help = RESUME_NOTE)]
     Rebalance {
         /// What to balance.
         #[arg(long, default_value = "slots")]
         by: BalanceMetric,
+        /// Moves no replica, and changes no primary.
+        #[arg(long)]
+        keep_roles: bool,
         #[command(flatten)]
         server: ServerArgs,
     },
@@ -99,11 +102,18 @@ pub(super) fn run(ClusterArgs { action, json }: ClusterArgs) -> ToolResult {
             let (client, status) = NodeClient::connect(&server)?;
             Ok(format_status(&status, &client.releases(&status), json))
         }
-        ClusterAction::Rebalance { by, server } => {
-            NodeClient::for_change(&server)?.rebalance(by, None)
+        ClusterAction::Rebalance { by, keep_roles, server } => {
+            let client = NodeClient::for_change(&server)?;
+            client.rebalance(by, None)?;
+            if !keep_roles {
+                client.improve_placement()?;
+            }
+            client.slot_counts()
         }
         ClusterAction::Drain { node, server } => {
-            NodeClient::for_change(&server)?.rebalance(BalanceMetric::Slots, Some(node))
+            let client = NodeClient::for_change(&server)?;
+            client.rebalance(BalanceMetric::Slots, Some(node))?;
+            client.slot_counts()
         }
         ClusterAction::Leave(server) => NodeClient::for_change(&server)?.leave(),
         ClusterAction::Transfer(mut server) => {
@@ -312,6 +322,8 @@ struct StatusReport<'a> {
     status: &'a ClusterStatus,
     feature_version: FeatureVersion,
     releases: &'a BTreeMap<NodeId, NodeRelease>,
+    is_fault_tolerant: bool,
+    warnings: Vec<String>,
 }
 
 /// Formats the status as text or JSON. The exit code is 1 without a leader.
@@ -322,8 +334,12 @@ fn format_status(
 ) -> (String, u8) {
     let code = u8::from(status.leader.is_none());
     let feature_version = status.topology.feature_version();
+    let is_up = |node| !status.unreachable.contains_key(&node);
+    let is_fault_tolerant = status.topology.is_fault_tolerant(&status.voters, &is_up);
+    let warnings = status.topology.placement_warnings(&status.voters);
     if is_json {
-        let report = StatusReport { status, feature_version, releases };
+        let report =
+            StatusReport { status, feature_version, releases, is_fault_tolerant, warnings };
         return (serde_json::to_string_pretty(&report).expect("plain data") + "\n", code);
     }
     let mut text = String::new();
@@ -349,8 +365,10 @@ fn format_status(
     if let Some(reason) = &status.stale_reason {
         let _ = writeln!(text, "stale    {reason}");
     }
-    if let Some(concentration) = status.topology.voter_concentration(&status.voters) {
-        let _ = writeln!(text, "warning  {concentration}");
+    let verdict = if is_fault_tolerant { "yes" } else { "no" };
+    let _ = writeln!(text, "survives the loss of any one zone or host: {verdict}");
+    for warning in warnings {
+        let _ = writeln!(text, "warning  {warning}");
     }
     for node in status.topology.nodes() {
         let TopologyNode { id, addresses, .. } = node;
@@ -393,6 +411,7 @@ fn slots_or_role(status: &ClusterStatus, node: &TopologyNode) -> String {
     match status.topology.failover_group().filter(|group| group.contains(node.id)) {
         Some(group) if group.primary == node.id => "primary",
         Some(group) if group.in_sync.contains(&node.id) => "replica in sync",
+        Some(_) if node.addresses.is_async => "asynchronous replica",
         Some(_) => "replica out of sync",
         None if node.addresses.is_witness => "witness",
         None => "without a role",

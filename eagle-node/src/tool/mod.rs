@@ -11,6 +11,7 @@ mod cluster;
 mod doctor;
 mod generate;
 mod help;
+mod placement;
 mod rebalance;
 mod serve;
 mod slot_weights;

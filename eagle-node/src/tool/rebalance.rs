@@ -29,7 +29,11 @@ pub(super) enum BalanceMetric {
 
 impl NodeClient {
     /// Redistributes the slots, and waits until they have moved. The node `drained` gets none.
-    pub(super) fn rebalance(&self, metric: BalanceMetric, drained: Option<NodeId>) -> ToolResult {
+    pub(super) fn rebalance(
+        &self,
+        metric: BalanceMetric,
+        drained: Option<NodeId>,
+    ) -> Result<(), ToolError> {
         let mut last_line = String::new();
         let mut rounds = 0;
         loop {
@@ -57,7 +61,7 @@ impl NodeClient {
             // some.
             let plan = topology.plan_rebalance(|slot| weights[slot.index()], group, None);
             if plan.is_empty() || rounds > 0 && metric != BalanceMetric::Slots {
-                return Ok((format_slot_counts(topology), 0));
+                return Ok(());
             }
             if rounds == ROUNDS_MAX {
                 let text = "Some slots do not move. CLUSTER GETSLOTMIGRATIONS says why.";
@@ -70,6 +74,10 @@ impl NodeClient {
                 _ => return Err("The node does not say whether slots move".into()),
             }
         }
+    }
+
+    pub(super) fn slot_counts(&self) -> ToolResult {
+        Ok((format_slot_counts(&self.status(&self.address)?.topology), 0))
     }
 
     /// The weight of each slot.

@@ -208,7 +208,8 @@ impl Topology {
         self.nodes.insert(node.id, node.clone());
         self.epoch = self.epoch.saturating_add(1);
         self.groups.insert(number, ReplicaGroup::new(group, node.id, self.epoch));
-        slots.iter().for_each(|slot| self.slots.set(slot, Some(number)));
+        self.group_index.invalidate();
+        self.slots.assign(slots, Some(number));
         Ok(())
     }
 
@@ -260,8 +261,8 @@ impl Topology {
             });
         }
         self.check_not_migrating(slots.iter(), to)?;
+        self.slots.assign(slots, number);
         for slot in slots.iter() {
-            self.slots.set(slot, number);
             self.key_migrations.remove(&slot.get());
         }
         if from.is_some()

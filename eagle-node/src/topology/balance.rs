@@ -42,7 +42,10 @@ impl Topology {
             let total = slots.iter().map(|slot| weight(*slot)).sum();
             GroupLoad { group: group.id, slots, total, target: 0 }
         };
-        let mut loads: Vec<GroupLoad> = self.groups().map(load).collect();
+        // A new node with `cluster-replica-async` is about to become a replica.
+        let groups =
+            self.groups().filter(|of| !(of.never_owned_slots && self.is_async(of.primary)));
+        let mut loads: Vec<GroupLoad> = groups.map(load).collect();
         let all: u64 = loads.iter().map(|load| load.total).sum();
         let participates = |load: &GroupLoad| {
             let stays_empty = only.is_some_and(|only| only != load.group && load.total == 0);
@@ -116,48 +119,29 @@ impl Topology {
         {
             return None;
         }
-        let serving = || self.groups().filter(|group| self.has_slots(group.id));
-        let most = serving().map(|group| group.replicas.len()).max()?;
+        // Synchronous and asynchronous replicas are counted separately.
+        let is_async = self.is_async(node);
+        let count = |group: &super::ReplicaGroup| {
+            group.replicas.keys().filter(|other| self.is_async(**other) == is_async).count()
+        };
+        let most = self.groups_with_slots().map(count).max()?;
         // `count_colocated` counts the group's members in the node's zone and on its host.
-        let fewest = serving()
-            .min_by_key(|group| (group.replicas.len(), self.count_colocated(node, group)))?;
-        if fewest.replicas.len() < wanted.unwrap_or(most) && own.replicas.is_empty() {
+        let fewest = self
+            .groups_with_slots()
+            .min_by_key(|group| (count(group), self.count_colocated(node, group)))?;
+        if (is_async || count(fewest) < wanted.unwrap_or(most)) && own.replicas.is_empty() {
             return Some(TopologyEntry::Replicate { node, primary: fewest.primary });
         }
         let migrations = self.plan_rebalance(|_| 1, None, Some(own.id));
         (!migrations.is_empty()).then_some(TopologyEntry::MigrationStart { migrations })
     }
 
-    /// The next change towards `wanted` replicas for each primary. A group gives a replica up only
-    /// if that many others are reachable and in sync. A lost one is removed, and a reachable one
-    /// moves to a group with too few.
-    pub(crate) fn plan_replica_change(
-        &self,
-        wanted: usize,
-        is_silent: &dyn Fn(NodeId) -> bool,
-        is_lost: &dyn Fn(NodeId) -> bool,
-    ) -> Option<TopologyEntry> {
-        let serving = || self.groups().filter(|of| self.has_slots(of.id) && !is_silent(of.primary));
-        let mut surplus = Vec::new();
-        for group in serving() {
-            surplus.extend(group.replicas.keys().copied().filter(|node| {
-                let others = group.in_sync.iter().filter(|it| *it != node && !is_silent(**it));
-                others.count() > wanted
-            }));
-        }
-        if let Some(&node) = surplus.iter().find(|node| is_lost(**node)) {
-            return Some(TopologyEntry::NodeForget { node });
-        }
-        let target =
-            serving().find(|of| of.replicas.keys().filter(|it| !is_lost(**it)).count() < wanted)?;
-        surplus.retain(|node| !is_silent(*node));
-        let node = surplus.into_iter().min_by_key(|node| self.count_colocated(*node, target))?;
-        Some(TopologyEntry::Replicate { node, primary: target.primary })
-    }
-
-    fn has_slots(&self, group: GroupId) -> bool {
-        let known = self.groups.iter().find(|(_, known)| known.id == group);
-        known.is_some_and(|(number, _)| self.slots.has_any(*number))
+    /// The groups that own slots.
+    pub(crate) fn groups_with_slots(&self) -> impl Iterator<Item = &super::ReplicaGroup> {
+        self.groups
+            .iter()
+            .filter(|(number, _)| self.slots.has_any(**number))
+            .map(|(_, group)| group)
     }
 }
 

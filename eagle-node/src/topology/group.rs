@@ -4,7 +4,10 @@
 //! Invariants: each node is in exactly one group, and some member of each group is *in sync*: it
 //! has all acknowledged writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +66,40 @@ impl ReplicaGroup {
         [self.primary].into_iter().chain(self.replicas.keys().copied())
     }
 }
+
+/// The number of each node's group. It is built at the first lookup after a change of members.
+#[derive(Clone, Debug, Default)]
+pub(super) struct GroupIndex(OnceLock<BTreeMap<NodeId, u16>>);
+
+impl GroupIndex {
+    pub(super) fn get(&self, groups: &BTreeMap<u16, ReplicaGroup>, node: NodeId) -> Option<u16> {
+        let numbers = self.0.get_or_init(|| {
+            groups
+                .iter()
+                .flat_map(|(number, group)| group.members().map(|node| (node, *number)))
+                .collect()
+        });
+        let number = numbers.get(&node).copied();
+        debug_assert!(match number {
+            Some(number) => groups[&number].contains(node),
+            None => !groups.values().any(|group| group.contains(node)),
+        });
+        number
+    }
+
+    pub(super) fn invalidate(&mut self) {
+        self.0.take();
+    }
+}
+
+/// Topologies with the same groups are equal, whether or not their indexes are built.
+impl PartialEq for GroupIndex {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for GroupIndex {}
 
 /// The stored form of a group.
 ///

@@ -50,7 +50,10 @@ macro_rules! names {
 
         impl fmt::Display for $name {
             fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|byte| write!(out, "{byte:02x}"))
+                let (high, low) = self.0.split_at(16);
+                let high = u128::from_be_bytes(high.try_into().expect("16 bytes"));
+                let low = u32::from_be_bytes(low.try_into().expect("4 bytes"));
+                write!(out, "{high:032x}{low:08x}")
             }
         }
 
@@ -77,6 +80,14 @@ impl NodeId {
     pub fn raft_id(self) -> u64 {
         let first = self.0.first_chunk().expect("20 bytes");
         u64::from_be_bytes(*first).max(1)
+    }
+
+    pub(super) fn lowest_with_raft_id(raft_id: u64) -> Self {
+        let mut bytes = [0; 20];
+        if raft_id > 1 {
+            bytes[..8].copy_from_slice(&raft_id.to_be_bytes());
+        }
+        Self(bytes)
     }
 }
 

@@ -21,6 +21,7 @@ mod entry;
 mod group;
 mod id;
 mod moves;
+mod placement;
 mod replicas;
 mod sharing;
 mod slots;
@@ -35,11 +36,12 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     definitions::{DefinitionsTooLarge, IndexDefinitions},
-    domains::{FailureDomain, VoterConcentration},
+    domains::{FailureDomain, GroupConcentration, VoterConcentration},
     entry::{SlotNumber, TopologyEntry, TopologyError, TopologyProposal},
     group::ReplicaGroup,
     id::{GroupId, MigrationId, NodeId},
     moves::{MigrationAttempt, SlotMigration},
+    placement::PlacementStep,
     sharing::{SharedScripts, SharedUser, SharedUsers, decode_bytes, encode_bytes},
     slots::SlotSet,
 };
@@ -59,6 +61,8 @@ pub struct Topology {
     nodes: BTreeMap<NodeId, TopologyNode>,
     /// Indexed by group number. Numbers are never reused.
     groups: BTreeMap<u16, ReplicaGroup>,
+    #[serde(skip)]
+    group_index: group::GroupIndex,
     #[serde(rename = "next_group")]
     next_group_number: u16,
     /// The number of the group that owns each slot.
@@ -137,6 +141,12 @@ pub struct NodeEndpoints {
     /// The port at which the node answers as a Sentinel, or 0.
     #[serde(default, skip_serializing_if = "group::is_zero")]
     pub sentinel_port: u16,
+    /// `cluster-machine`, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub machine: String,
+    /// `cluster-replica-async`. [`Topology::apply`] must not depend on it, because 0.3.0 drops it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_async: bool,
 }
 
 impl NodeEndpoints {
@@ -214,6 +224,23 @@ impl Topology {
         self.nodes.get(&id)
     }
 
+    /// The node with this [`NodeId::raft_id`].
+    pub(crate) fn node_by_raft_id(&self, raft_id: u64) -> Option<&TopologyNode> {
+        let (id, node) = self.nodes.range(NodeId::lowest_with_raft_id(raft_id)..).next()?;
+        (id.raft_id() == raft_id).then_some(node)
+    }
+
+    /// Whether a node has `cluster-replica-async`.
+    #[must_use]
+    pub fn is_async(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|node| node.addresses.is_async)
+    }
+
+    /// The replicas of a group that are meant to be in sync.
+    pub fn sync_replicas(&self, group: &ReplicaGroup) -> impl Iterator<Item = NodeId> {
+        group.replicas.keys().copied().filter(|node| !self.is_async(*node))
+    }
+
     /// Another member with this node's addresses. A host name takes precedence over an IP address,
     /// which may since have been assigned to another machine.
     #[must_use]
@@ -258,7 +285,7 @@ impl Topology {
     /// The group to which a node belongs.
     #[must_use]
     pub fn group_of(&self, node: NodeId) -> Option<&ReplicaGroup> {
-        self.groups.values().find(|group| group.contains(node))
+        self.groups.get(&self.group_number_of(node)?)
     }
 
     /// All groups.
@@ -283,7 +310,7 @@ impl Topology {
     #[must_use]
     pub fn slots_of(&self, node: NodeId) -> SlotSet {
         let number =
-            self.groups.iter().find(|(_, group)| group.primary == node).map(|(number, _)| *number);
+            self.group_number_of(node).filter(|number| self.groups[number].primary == node);
         number.map(|number| self.slots.owned_by(number)).unwrap_or_default()
     }
 

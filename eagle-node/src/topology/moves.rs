@@ -212,7 +212,7 @@ impl Topology {
         let (target, primary) = target
             .map(|(number, group)| (*number, group.primary))
             .ok_or(TopologyError::Outdated)?;
-        slots.iter().for_each(|slot| self.slots.set(slot, Some(target)));
+        self.slots.assign(&slots, Some(target));
         self.slot_migrations.remove_leftovers(into, &slots);
         self.slot_migrations.add_leftovers(source, &slots, self.version + 1);
         // Gives the target a config epoch above all others.

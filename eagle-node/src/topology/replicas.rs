@@ -26,6 +26,7 @@ impl Topology {
         let joined_version = self.version + 1;
         if let Some(group) = self.groups.get_mut(&target) {
             group.replicas.insert(node, joined_version);
+            self.group_index.invalidate();
         }
         Ok(())
     }
@@ -33,6 +34,7 @@ impl Topology {
     /// Removes a node from its group, which must be able to continue without it.
     pub(super) fn leave_group(&mut self, node: NodeId) -> Result<(), TopologyError> {
         let Some(number) = self.group_number_of(node) else { return Ok(()) };
+        self.group_index.invalidate();
         let group = &self.groups[&number];
         if group.primary == node {
             if !group.replicas.is_empty() {
@@ -126,8 +128,8 @@ impl Topology {
         Ok(())
     }
 
-    fn group_number_of(&self, node: NodeId) -> Option<u16> {
-        self.groups.iter().find(|(_, group)| group.contains(node)).map(|(number, _)| *number)
+    pub(super) fn group_number_of(&self, node: NodeId) -> Option<u16> {
+        self.group_index.get(&self.groups, node)
     }
 }
 

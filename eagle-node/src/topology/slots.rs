@@ -1,6 +1,6 @@
 //! Sets of slots as ranges, and the owner of each slot.
 
-use std::{fmt, ops::RangeInclusive, str::FromStr};
+use std::{collections::BTreeMap, fmt, ops::RangeInclusive, str::FromStr};
 
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
@@ -95,27 +95,39 @@ impl fmt::Display for SlotSet {
 /// The number of the group (a primary with its replicas) that owns each slot.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(u16, SlotSet)>", into = "Vec<(u16, SlotSet)>")]
-pub(super) struct SlotOwners(Box<[u16]>);
+pub(super) struct SlotOwners {
+    table: Box<[u16]>,
+    /// The same by owner, so that no reader scans the table.
+    sets: BTreeMap<u16, SlotSet>,
+}
 
 /// The slot is unassigned.
 pub(super) const UNASSIGNED: u16 = u16::MAX;
 
 impl SlotOwners {
     pub(super) fn of(&self, slot: SlotId) -> Option<u16> {
-        Some(self.0[slot.index()]).filter(|owner| *owner != UNASSIGNED)
+        Some(self.table[slot.index()]).filter(|owner| *owner != UNASSIGNED)
     }
 
-    pub(super) fn set(&mut self, slot: SlotId, owner: Option<u16>) {
-        self.0[slot.index()] = owner.unwrap_or(UNASSIGNED);
+    pub(super) fn assign(&mut self, slots: &SlotSet, owner: Option<u16>) {
+        slots.iter().for_each(|slot| self.table[slot.index()] = owner.unwrap_or(UNASSIGNED));
+        self.rebuild_sets();
     }
 
-    /// The runs of slots with one owner, as the owner and the first and last slot. Each core needs
-    /// them after each change of the topology, so a block with one owner is skipped at once.
+    fn rebuild_sets(&mut self) {
+        self.sets.clear();
+        for (owner, first, last) in self.runs() {
+            self.sets.entry(owner).or_default().0.push((first, last));
+        }
+    }
+
+    /// The runs of slots with one owner, as the owner and the first and last slot. A block with
+    /// one owner is skipped at once.
     fn runs(&self) -> Vec<(u16, u16, u16)> {
         const BLOCK_SLOTS: usize = 128;
         let mut runs: Vec<(u16, u16, u16)> = Vec::new();
         let mut first = 0;
-        for block in self.0.chunks(BLOCK_SLOTS) {
+        for block in self.table.chunks(BLOCK_SLOTS) {
             let is_uniform = block[1..] == block[..block.len() - 1];
             for part in block.chunks(if is_uniform { block.len() } else { 1 }) {
                 let last = first + part.len() as u16 - 1;
@@ -130,12 +142,11 @@ impl SlotOwners {
     }
 
     pub(super) fn owned_by(&self, owner: u16) -> SlotSet {
-        let runs = self.runs().into_iter().filter(|(of, ..)| *of == owner);
-        SlotSet(runs.map(|(_, first, last)| (first, last)).collect())
+        self.sets.get(&owner).cloned().unwrap_or_default()
     }
 
     pub(super) fn has_any(&self, owner: u16) -> bool {
-        self.0.contains(&owner)
+        self.sets.contains_key(&owner)
     }
 
     pub(super) fn assigned(&self) -> usize {
@@ -145,27 +156,24 @@ impl SlotOwners {
 
 impl Default for SlotOwners {
     fn default() -> Self {
-        Self(vec![UNASSIGNED; SLOT_COUNT].into())
+        Vec::new().into()
     }
 }
 
 impl From<Vec<(u16, SlotSet)>> for SlotOwners {
     fn from(sets: Vec<(u16, SlotSet)>) -> Self {
-        let mut owners = Self::default();
+        let mut owners = Self { table: vec![UNASSIGNED; SLOT_COUNT].into(), sets: BTreeMap::new() };
         for (owner, slots) in sets {
-            slots.iter().for_each(|slot| owners.set(slot, Some(owner)));
+            slots.iter().for_each(|slot| owners.table[slot.index()] = owner);
         }
+        owners.rebuild_sets();
         owners
     }
 }
 
 impl From<SlotOwners> for Vec<(u16, SlotSet)> {
     fn from(owners: SlotOwners) -> Self {
-        let mut numbers: Vec<u16> =
-            owners.0.iter().copied().filter(|owner| *owner != UNASSIGNED).collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        numbers.into_iter().map(|owner| (owner, owners.owned_by(owner))).collect()
+        owners.sets.into_iter().filter(|(owner, _)| *owner != UNASSIGNED).collect()
     }
 }
 

@@ -11,11 +11,13 @@
 //! After each turn the simulator checks that a term has one leader, that a log index always has the
 //! same entry on all nodes, and that a restarted node reports no leader until it has caught up, so
 //! that it serves no slot that it has lost. After each tick it checks the same of a node that is
-//! cut off, whether it votes or not.
+//! cut off, whether it votes or not, and that no lease comes from a leader that was replaced.
+
+mod zones;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
 };
 
 use eagle_node::{
@@ -30,6 +32,10 @@ use eagle_node::{
 
 /// The RPC timeout, in ticks.
 const RPC_TIMEOUT_TICKS: u64 = 60;
+/// The addresses in each subnet.
+const SUBNET_HOSTS: usize = 250;
+/// Ticks between heartbeats to all nodes: a multiple of the interval of the other heartbeats.
+const BROADCAST_TICKS: u64 = 21;
 
 /// A bug to inject, which the simulator must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +87,10 @@ struct SimHost {
     finds_copy: bool,
     /// The generation of its directory at its next start, if that is simulated.
     generation: Option<u64>,
+    /// How long each write to its disk takes.
+    write_ms: u64,
+    /// For each of its recent ticks, the highest index that any node had applied before it.
+    applied_before_tick: BTreeMap<u64, u64>,
 }
 
 /// A message in flight.
@@ -111,6 +121,7 @@ pub struct SimCluster {
     pub results: Vec<(WaiterId, Result<(), String>)>,
     bug: RaftBug,
     hosts: Vec<SimHost>,
+    hosts_by_id: BTreeMap<NodeId, usize>,
     in_flight: BTreeMap<(u64, u64), (usize, usize, BusMessage)>,
     sent: u64,
     cuts: BTreeSet<(usize, usize)>,
@@ -143,7 +154,7 @@ fn ip_of(address: &NodeAddress) -> IpAddr {
 
 fn tuning(host: usize) -> RaftTuning {
     // raft-rs picks the timeout with its own RNG. A range of one value makes it deterministic.
-    let election = 10 + 3 * host;
+    let election = 10 + 3 * (host % 9);
     RaftTuning { election_ticks: election..election + 1, voter_timeout_ticks: 150, entries_max: 16 }
 }
 
@@ -153,7 +164,10 @@ impl SimCluster {
     pub fn new(seed: u64, nodes: usize, bug: RaftBug) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let host = |index| {
-            let address = NodeAddress { host: format!("10.0.0.{}", index + 1), port: 16379 };
+            let address = NodeAddress {
+                host: format!("10.{}.0.{}", index / SUBNET_HOSTS, index % SUBNET_HOSTS + 1),
+                port: 16379,
+            };
             let NodeAddress { host, port } = address.clone();
             // With odd seeds, nodes discover their own addresses, as without cluster-announce-ip.
             let learns_host = seed % 2 == 1;
@@ -183,6 +197,8 @@ impl SimCluster {
                 has_old_log: false,
                 finds_copy: false,
                 generation: None,
+                write_ms: 0,
+                applied_before_tick: BTreeMap::new(),
             }
         };
         let hosts = (0..nodes).map(host).collect();
@@ -196,6 +212,7 @@ impl SimCluster {
             results: Vec::new(),
             bug,
             hosts,
+            hosts_by_id: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             sent: 0,
             cuts: BTreeSet::new(),
@@ -303,12 +320,22 @@ impl SimCluster {
         self.hosts.iter().position(|host| host.address.host == name)
     }
 
-    /// Sends a node's status to all other nodes.
+    /// Sends a node's status to its group and the voters, and at times to all other nodes.
     pub fn broadcast_status(&mut self, host: usize, status: NodeStatus) {
-        let node = self.hosts[host].identity.id;
-        for other in (0..self.hosts.len()).filter(|other| *other != host) {
-            let address = self.hosts[other].address.clone();
-            self.send(host, &address, &BusMessage::Heartbeat { node, status });
+        let Some(plane) = self.control_plane(host) else { return };
+        let node = plane.id();
+        let receivers: Vec<usize> = if self.now.is_multiple_of(BROADCAST_TICKS) {
+            (0..self.hosts.len()).collect()
+        } else {
+            plane
+                .status_receivers()
+                .iter()
+                .filter_map(|id| self.hosts_by_id.get(id))
+                .copied()
+                .collect()
+        };
+        for other in receivers.into_iter().filter(|other| *other != host) {
+            self.send_to_host(host, other, &BusMessage::Heartbeat { node, status });
         }
     }
 
@@ -372,7 +399,10 @@ impl SimCluster {
                     identity.clone(),
                     persisted.clone(),
                     home.clone(),
-                    tuning(if self.has_equal_timeouts { 0 } else { host }),
+                    RaftTuning {
+                        entries_max: self.hosts.len().max(16),
+                        ..tuning(if self.has_equal_timeouts { 0 } else { host })
+                    },
                     &seeds,
                     seed,
                 );
@@ -380,6 +410,7 @@ impl SimCluster {
                 self.hosts[host].applied_at_start = (cluster, self.applied(cluster));
                 self.hosts[host].checked = (0, 0);
                 let mut plane = plane?;
+                self.hosts_by_id.insert(plane.id(), host);
                 plane.report_loaded_data(self.hosts[host].has_data);
                 if self.checks_pools {
                     plane.start_pool_check(self.hosts[host].watermarks.clone());
@@ -394,8 +425,10 @@ impl SimCluster {
                 && let Some(plane) = &mut self.hosts[host].control
             {
                 plane.tick();
+                self.record_tick(host);
                 self.drive(host)?;
                 self.check_isolation(host)?;
+                self.check_lease(host)?;
             }
         }
         self.deliver()
@@ -431,6 +464,7 @@ impl SimCluster {
             host.watermarks.clone_from(plane.watermarks());
             host.home.incarnation = plane.checked_incarnation().unwrap_or(host.home.incarnation);
         }
+        host.applied_before_tick.clear();
         host.down_until = self.now + ticks;
     }
 
@@ -475,7 +509,16 @@ impl SimCluster {
     }
 
     fn send(&mut self, from: usize, to: &NodeAddress, message: &BusMessage) {
-        let Some(to) = self.hosts.iter().position(|host| host.address == *to) else { return };
+        // Most nodes keep their first address, which saves a search among hundreds.
+        let octets = to.host.parse().map(|ip: Ipv4Addr| ip.octets().map(usize::from));
+        let first = octets.map(|[_, subnet, _, host]| subnet * SUBNET_HOSTS + host - 1);
+        let has_address = |at: &usize| self.hosts.get(*at).is_some_and(|host| host.address == *to);
+        if let Some(to) = first.into_iter().chain(0..self.hosts.len()).find(has_address) {
+            self.send_to_host(from, to, message);
+        }
+    }
+
+    fn send_to_host(&mut self, from: usize, to: usize, message: &BusMessage) {
         let is_raft = matches!(message, BusMessage::Raft { .. });
         self.raft_messages_sent += u64::from(is_raft);
         let fault = self.link_faults.get(&(from, to)).copied();
@@ -621,11 +664,16 @@ impl SimCluster {
     fn persist(&mut self, host: usize, mut write: StateWrite) {
         let is_faulty = self.bug != RaftBug::Nothing && self.rng.u8(0..4) == 0;
         let host = &mut self.hosts[host];
+        if let Some(plane) = host.control.as_mut().filter(|_| write != StateWrite::default()) {
+            plane.record_write_time(host.write_ms);
+            host.paused_until = host.paused_until.max(self.now) + host.write_ms / 100;
+        }
         if let Some(identity) = write.identity {
             host.identity = identity;
         }
         if let Some(persisted) = write.new_log {
             host.persisted = persisted;
+            host.applied_before_tick.clear();
         }
         if is_faulty && self.bug == RaftBug::ForgetsVotes {
             write.log.hard_state = None;
@@ -650,10 +698,33 @@ impl SimCluster {
         Ok(())
     }
 
+    fn record_tick(&mut self, host: usize) {
+        let Some(plane) = self.control_plane(host) else { return };
+        let (tick, applied) = (plane.raft_member().now_tick(), self.applied(plane.cluster_id()));
+        let ticks = &mut self.hosts[host].applied_before_tick;
+        ticks.insert(tick, applied);
+        if ticks.len() > RPC_TIMEOUT_TICKS as usize {
+            ticks.pop_first();
+        }
+    }
+
+    /// Checks that a node with a lease knows all that was decided before it requested that lease.
+    /// Otherwise it could serve beside its successor.
+    fn check_lease(&mut self, host: usize) -> Result<(), String> {
+        let SimHost { control, applied_before_tick, .. } = &mut self.hosts[host];
+        let Some(plane) = control else { return Ok(()) };
+        let decided = plane.last_lease_tick().and_then(|tick| applied_before_tick.get(&tick));
+        let is_stale = decided.is_some_and(|index| *index > plane.raft_member().applied_index());
+        if is_stale && !self.allows_lost_entries {
+            return Err(format!("node {host} has a lease from a leader that was replaced"));
+        }
+        Ok(())
+    }
+
     /// Checks the invariants, comparing a node's applied entries with those of all other nodes.
     fn check_invariants(&mut self, host: usize) -> Result<(), String> {
         let Some(plane) = &self.hosts[host].control else { return Ok(()) };
-        let (member, cluster, me) = (plane.raft_member(), plane.cluster_id(), plane.view().me);
+        let (member, cluster, me) = (plane.raft_member(), plane.cluster_id(), plane.id());
         if let Some(reason) = member.stop_reason() {
             return Err(format!("node {host} stopped: {reason}"));
         }

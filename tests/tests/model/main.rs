@@ -35,3 +35,4 @@ mod transactions;
 mod type_payloads;
 mod users;
 mod write_costs;
+mod zones;

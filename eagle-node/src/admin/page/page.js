@@ -148,10 +148,12 @@ const unreachable = ({ silence_s: s }) =>
   "unreachable" + (s == null ? "" : " for " + span(Math.round(s)));
 
 /* A node's primary, and whether it could take over. */
-const role = ({ primary, slots, is_in_sync: inSync, is_witness: isWitness }, group) => {
+const role = (node, group) => {
+  const { primary, slots, is_in_sync: inSync, is_witness: isWitness } = node;
   if (isWitness) return "witness";
   if (!primary) return group && !slots ? "joining" : "primary";
   const text = "replica of " + primary.slice(0, 8);
+  if (node.is_async) return "asynchronous " + text;
   return inSync ? text : { text: text + ", not in sync", className: "bad" };
 };
 

@@ -26,7 +26,8 @@ use crate::{cluster::NodeAddress, os::entropy::entropy, topology::NodeId};
 
 const MAGIC: &[u8] = b"EGID";
 const TAG_BYTES: usize = 6;
-/// A living node sends a heartbeat each second, and a refused one retries as often.
+/// A living node sends a heartbeat to each voter every second, and to the others every two. A
+/// refused one retries as often.
 const SILENCE_MAX: Duration = Duration::from_millis(2500);
 /// A process that is refused for this long is a copy.
 const REFUSAL_MAX: Duration = Duration::from_secs(10);

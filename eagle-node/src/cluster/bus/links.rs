@@ -114,9 +114,16 @@ impl BusLinks {
         }
     }
 
-    /// Closes all links except those to these addresses.
-    pub(crate) fn retain(&mut self, addresses: &[NodeAddress]) {
-        self.links.retain(|address, _| addresses.contains(address));
+    /// Whether there is no link to this address yet, or it is down although the node there runs.
+    pub(crate) fn should_connect(&self, to: &NodeAddress) -> bool {
+        self.status(to).is_none_or(|status| {
+            !status.is_up.load(Ordering::Acquire) && status.is_heard.load(Ordering::Relaxed)
+        })
+    }
+
+    /// Closes the links that are not needed.
+    pub(crate) fn retain(&mut self, is_needed: impl Fn(&NodeAddress) -> bool) {
+        self.links.retain(|address, _| is_needed(address));
     }
 
     pub(crate) fn status(&self, address: &NodeAddress) -> Option<&BusLinkStatus> {

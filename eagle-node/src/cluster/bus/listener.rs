@@ -10,6 +10,7 @@ use std::{
 };
 
 use tokio::{
+    io::BufReader,
     net::TcpStream,
     sync::{Semaphore, mpsc::Sender, oneshot},
     task::{JoinSet, spawn_blocking},
@@ -41,6 +42,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often `bind` is checked, and addresses that could not be bound are tried again.
 const BIND_INTERVAL: Duration = Duration::from_secs(1);
+/// With this buffer, a heartbeat takes one read. A forwarded client's connection gets none.
+const READ_BUFFER_BYTES: usize = 512;
 /// The listen backlog.
 const LISTEN_BACKLOG: u32 = 511;
 
@@ -153,6 +156,7 @@ async fn serve(
     if connection.node.is_some() {
         events.send(ControlEvent::LocalAddress(local.ip())).await.map_err(eof)?;
     }
+    let mut is_buffered = false;
     loop {
         let frame = timeout(IDLE_TIMEOUT, read_frame(&mut connection.socket, &bus.traffic)).await;
         let (cluster, frame) =
@@ -181,10 +185,9 @@ async fn serve(
                 continue;
             }
             (BusFrame::Search { topology, request }, Some(node)) => {
-                let response =
-                    BusFrame::SearchReply(core_link.search(node, topology, &request).await);
-                write_frame(&mut connection.socket, &response.encode(cluster), &bus.traffic)
-                    .await?;
+                let reply = core_link.search(node, topology, &request).await;
+                let frame = BusFrame::SearchReply(reply).encode(cluster);
+                write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
                 continue;
             }
             (BusFrame::Request(ClusterRequest::ForwardClient { remote, local }), Some(node)) => {
@@ -195,10 +198,8 @@ async fn serve(
             }
             (BusFrame::Request(request), _) => {
                 let (reply, response) = oneshot::channel();
-                events
-                    .send(ControlEvent::Request { request, from: remote.ip(), reply })
-                    .await
-                    .map_err(eof)?;
+                let event = ControlEvent::Request { request, from: remote.ip(), reply };
+                events.send(event).await.map_err(eof)?;
                 let response = response.await.unwrap_or(ClusterResponse::Busy);
                 let frame = BusFrame::Response(response).encode(cluster);
                 write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
@@ -207,5 +208,9 @@ async fn serve(
             (_, None) => return Err(io::Error::other("it sent no node ID")),
         };
         events.send(event).await.map_err(eof)?;
+        if !std::mem::replace(&mut is_buffered, true) {
+            let buffered = BufReader::with_capacity(READ_BUFFER_BYTES, connection.socket);
+            connection.socket = Box::new(buffered);
+        }
     }
 }

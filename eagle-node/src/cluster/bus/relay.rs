@@ -45,11 +45,9 @@ pub(crate) async fn broadcast_published(
             others = view.as_deref().map(peer_addresses).unwrap_or_default();
             // Open connections were authenticated with the node's previous ID.
             let node_id = view.map(|view| view.me);
-            links.retain(if std::mem::replace(&mut me, node_id) == node_id {
-                &others
-            } else {
-                &[]
-            });
+            let is_same_node = std::mem::replace(&mut me, node_id) == node_id;
+            others.sort_unstable();
+            links.retain(|address| is_same_node && others.binary_search(address).is_ok());
         }
         // The cluster ID is 0: the receiver checks the sender's node ID instead.
         let frame = Bytes::from(BusFrame::Publish(commands).encode(0));

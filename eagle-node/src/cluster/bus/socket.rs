@@ -8,7 +8,7 @@ use std::{
 
 use rustls::ServerConnection;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncWrite, BufReader},
     net::{TcpSocket, TcpStream, UnixStream, lookup_host},
 };
 use tokio_rustls::{client, server};
@@ -21,6 +21,12 @@ pub(crate) trait BusSocket: AsyncRead + AsyncWrite + Send + Unpin {
     /// Removes an accepted TCP connection from tokio, with its TLS session if it has one.
     fn into_parts(self: Box<Self>) -> io::Result<(OwnedFd, Option<ServerConnection>)> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+impl BusSocket for BufReader<Box<dyn BusSocket>> {
+    fn descriptor(&self) -> BorrowedFd<'_> {
+        self.get_ref().descriptor()
     }
 }
 

@@ -1,5 +1,5 @@
 //! Checks that the cluster thread runs on each tick, and logs when they change: whether this node
-//! can serve, and whether one host or zone has a majority of the voters.
+//! can serve, and whether one host or zone has a majority of the voters or a whole group.
 //!
 //! A *tick* is 100 ms. A *group* is a primary with its replicas. A primary serves only while it has
 //! a *lease*, a time-limited grant from the Raft leader. The *voters* are the nodes that vote in
@@ -9,7 +9,7 @@ use super::{TICK, handover::HandoverDriver};
 use crate::{
     cluster::{ControlPlane, HealthMonitor, ServiceHealth},
     shared::{SharedState, cluster::healing::HealingSchedule, heartbeat::ServiceFault},
-    topology::VoterConcentration,
+    topology::{GroupConcentration, VoterConcentration},
 };
 
 /// Ticks within which a primary renews its lease. It asks at least once per second.
@@ -29,6 +29,9 @@ pub(super) struct HealthChecks {
     lease: (u64, u64),
     /// The current concentration of voters, and the ticks since it began.
     concentration: (Option<VoterConcentration>, u64),
+    /// The concentrations of groups at the last check, and those that were last logged.
+    concentrated_groups: Vec<GroupConcentration>,
+    logged_groups: Vec<GroupConcentration>,
 }
 
 impl HealthChecks {
@@ -71,6 +74,9 @@ impl HealthChecks {
             _ => {}
         }
         self.log_concentration(view.topology.voter_concentration(&view.raft.voters));
+        if self.ticks.is_multiple_of(CONCENTRATION_TICKS_MIN) {
+            self.log_concentrated_groups(view.topology.group_concentrations());
+        }
     }
 
     /// Hands over if this node is a serving primary with a damaged key. Call it on each tick.
@@ -82,6 +88,14 @@ impl HealthChecks {
         {
             driver.start_for_damage(target);
         }
+    }
+
+    fn log_concentrated_groups(&mut self, found: Vec<GroupConcentration>) {
+        if found == self.concentrated_groups && found != self.logged_groups {
+            found.iter().for_each(|concentration| tracing::warn!("{concentration}"));
+            self.logged_groups.clone_from(&found);
+        }
+        self.concentrated_groups = found;
     }
 
     fn log_concentration(&mut self, found: Option<VoterConcentration>) {

@@ -19,6 +19,7 @@
 mod actions;
 mod handover;
 mod health_checks;
+mod heartbeats;
 mod pool_report;
 mod reconcile;
 mod recover_command;
@@ -40,7 +41,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use tokio::{
     sync::{
         mpsc::{Receiver, Sender, UnboundedSender, channel, unbounded_channel},
@@ -53,9 +53,7 @@ use self::{
     handover::HandoverDriver,
     health_checks::HealthChecks,
     reconcile::ReconcileState,
-    setup::{
-        check_stored_kind, local_node_of, open_control_plane, parse_node_address, warn_of_no_secret,
-    },
+    setup::{check_stored_kind, local_node_of, open_control_plane, warn_of_no_secret},
     users::UserSync,
 };
 pub(crate) use self::{
@@ -81,19 +79,14 @@ use crate::{
     client::LoopbackListeners,
     cluster::{
         ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, NodeAddress, NodeStatus,
-        PrimaryLease, RaftTuning, RpcError, ServiceHealth, StateWrite, StoreError, WaiterId,
+        PrimaryLease, RaftTuning, RpcError, StateWrite, StoreError, WaiterId,
     },
     config::Config,
     core::jobs::{ClusterChange, NodeRequests},
     os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError, threads::spawn_named},
     replication::replica::{ReplicaController, cluster_role::RoleTracker, read_synced_group},
-    shared::{
-        SharedState,
-        cluster::{ClusterView, NodeLink},
-        replication::failover::FailoverRequest,
-        shutdown::ShutdownState,
-    },
-    topology::{NodeId, Topology, TopologyNode},
+    shared::{SharedState, replication::failover::FailoverRequest, shutdown::ShutdownState},
+    topology::{NodeId, TopologyNode},
 };
 
 /// The tick interval, at which the leader also sends Raft heartbeats.
@@ -102,12 +95,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// seconds is replaced.
 const RAFT_TUNING: RaftTuning =
     RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 512 };
-/// Ticks between heartbeats to each node, and between refreshes of the view.
+/// Ticks between heartbeats to the voters, and between refreshes of the links in the view.
 const HEARTBEAT_TICKS: u64 = 10;
-/// Ticks between heartbeats if the node's group has replicas.
-const GROUP_HEARTBEAT_TICKS: u64 = 3;
-/// Milliseconds of silence after which a member is looked for at other addresses.
-const LOST_NODE_SILENCE_MS: u64 = 5_000;
 /// The capacity of the thread's event queue.
 const EVENT_QUEUE_LEN: usize = 1024;
 /// Maximum number of Raft messages handled in one batch.
@@ -252,6 +241,7 @@ impl ClusterHandle {
             pending_changes: BTreeMap::new(),
             pending_requests: BTreeMap::new(),
             last_heard: BTreeMap::new(),
+            are_links_outdated: false,
             shutdown: None,
             roles: RoleTracker::default(),
             replica_controller: None,
@@ -368,6 +358,8 @@ struct ClusterThread {
     pending_requests: BTreeMap<WaiterId, oneshot::Sender<ClusterResponse>>,
     /// When each node was last heard, in Unix milliseconds.
     last_heard: BTreeMap<NodeId, u64>,
+    /// The links in the published view need a refresh.
+    are_links_outdated: bool,
     /// During shutdown: a sender that is dropped once leadership is transferred, and whether
     /// another node could lead.
     shutdown: Option<(mpsc::Sender<()>, bool)>,
@@ -436,28 +428,10 @@ impl ClusterThread {
             // The first attempt may have got lost.
             self.control_plane.transfer_leadership(None);
         }
-        let period =
-            if self.has_replicated_group() { GROUP_HEARTBEAT_TICKS } else { HEARTBEAT_TICKS };
-        if !self.ticks.is_multiple_of(period) && !is_changed {
+        self.are_links_outdated |= self.ticks.is_multiple_of(HEARTBEAT_TICKS);
+        if !self.send_heartbeats(is_changed) {
             return;
         }
-        let me = self.control_plane.id();
-        let topology = Arc::clone(self.control_plane.topology());
-        let mut addresses: Vec<NodeAddress> =
-            topology.nodes().filter(|node| node.id != me).map(bus_address_of).collect();
-        addresses.extend(self.addresses_of_lost_nodes(&topology));
-        self.links.retain(&addresses);
-        let node_status = self.own_status();
-        let heartbeat = BusFrame::Heartbeat {
-            from: self.control_plane.sender_address(),
-            port: self.port,
-            status: node_status,
-        };
-        let heartbeat = Bytes::from(heartbeat.encode(self.control_plane.cluster_id()));
-        for address in &addresses {
-            self.links.send(address, heartbeat.clone());
-        }
-        self.last_heard.retain(|node, _| topology.node(*node).is_some());
         self.update_empty_secret_policy(&self.shared.config().1);
         self.publish_view(true);
         self.offer_configured_users();
@@ -478,7 +452,7 @@ impl ClusterThread {
     fn own_status(&self) -> Option<NodeStatus> {
         let offset = self.shared.replicas.offset();
         let node_status = self.control_plane.own_status(offset, self.roles.awaits_election())?;
-        let no_failover = self.shared.config().1.cluster.no_failover;
+        let no_failover = self.shared.config().1.cluster.declines_failover();
         let health = node_status.outage.map_or(self.checks.health(), |_| node_status.health);
         Some(NodeStatus { health, no_failover, ..node_status })
     }
@@ -495,30 +469,6 @@ impl ClusterThread {
             self.control_plane.raft_member().now_tick() + 1,
             self.clock.mono_us(),
         );
-    }
-
-    /// Further addresses to try for members that have been silent for a while: their host names,
-    /// the addresses in `cluster-join`, and the address that this node has left. This is how nodes
-    /// find each other if all come back at other addresses at once.
-    fn addresses_of_lost_nodes(&self, topology: &Topology) -> Vec<NodeAddress> {
-        let (me, now) = (self.control_plane.id(), unix_ms());
-        let is_lost = |node: &&TopologyNode| {
-            let last_heard = self.last_heard.get(&node.id).copied().unwrap_or_default();
-            node.id != me && now.saturating_sub(last_heard) > LOST_NODE_SILENCE_MS
-        };
-        let lost: Vec<&TopologyNode> = topology.nodes().filter(is_lost).collect();
-        if lost.is_empty() {
-            return Vec::new();
-        }
-        let names =
-            lost.into_iter().map(|node| &node.addresses).filter(|at| !at.hostname.is_empty());
-        let named = names.map(|at| NodeAddress { host: at.hostname.clone(), port: at.bus_port });
-        let (_, config) = self.shared.config();
-        let former = topology.node(me).map(bus_address_of);
-        named
-            .chain(former.filter(|at| *at != self.control_plane.bus_address()))
-            .chain(config.cluster.seed_nodes.iter().filter_map(|entry| parse_node_address(entry)))
-            .collect()
     }
 
     /// Decides whether an empty secret is accepted from other hosts: it is if protected mode is
@@ -577,17 +527,7 @@ impl ClusterThread {
             // `cluster-join` may also name this node.
             ControlEvent::Heartbeat { node, .. } if node == self.control_plane.id() => {}
             ControlEvent::Heartbeat { cluster, node, from, node_status } => {
-                match node_status {
-                    _ if cluster != self.control_plane.cluster_id() => {}
-                    Some(node_status) => self.control_plane.record_status(node, node_status),
-                    None => self.control_plane.withdraw_candidate(node),
-                }
-                self.last_heard.insert(node, unix_ms());
-                // An older release does not send its address.
-                if from.port > 0 {
-                    self.links.record_heartbeat(&from);
-                    self.control_plane.on_peer_alive(cluster, node, from);
-                }
+                self.on_heartbeat(cluster, node, from, node_status);
             }
             ControlEvent::Request { request, from, reply } => {
                 self.last_waiter_id += 1;
@@ -599,6 +539,8 @@ impl ClusterThread {
             }
             ControlEvent::LocalAddress(address) => {
                 self.control_plane.observe_local_address(address);
+                // A link may have connected.
+                self.are_links_outdated = true;
             }
             ControlEvent::AttachReplica(replica_controller) => {
                 self.replica_controller = Some(replica_controller);
@@ -613,19 +555,24 @@ impl ClusterThread {
     /// Performs the control plane's pending I/O and actions.
     async fn process_ready(&mut self) {
         while let Some(ready) = self.control_plane.next_ready() {
-            if !ready.messages.is_empty() {
+            let is_written = ready.write != StateWrite::default();
+            if is_written || !ready.messages.is_empty() {
                 self.send_raft_messages(ready.messages);
                 // Lets the links send now, so that the other nodes write in parallel with this one.
                 tokio::task::yield_now().await;
             }
+            let started_us = self.clock.mono_us();
             if let Err(reason) = self.persist(&ready.write).await {
                 self.control_plane.stop(&reason.to_string());
                 break;
             }
+            if is_written {
+                self.control_plane.record_write_time((self.clock.mono_us() - started_us) / 1000);
+            }
             let messages = self.control_plane.on_persisted();
             if self.bus.node_id.set(self.control_plane.id()) {
                 // Open connections were authenticated with the old node ID.
-                self.links.retain(&[]);
+                self.links.retain(|_| false);
             }
             self.send_raft_messages(messages);
         }
@@ -707,35 +654,18 @@ impl ClusterThread {
         self.sync_users();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
-        for node in view.topology.nodes().filter(|node| node.id != view.me) {
-            let link_status = self.links.status(&bus_address_of(node));
-            let node_status = self.control_plane.status_of(node.id).unwrap_or_default();
-            let link = NodeLink {
-                no_failover: node_status.no_failover,
-                replication_offset: node_status.replication_offset,
-                is_unhealthy: node_status.health != ServiceHealth::Healthy,
-                is_up: link_status
-                    .is_some_and(|link_status| link_status.is_up.load(Ordering::Acquire)),
-                last_seen_unix_ms: self.last_heard.get(&node.id).copied().unwrap_or_default(),
-                since_unix_ms: link_status
-                    .map_or(0, |link_status| link_status.since_unix_ms.load(Ordering::Relaxed)),
-                unsent_bytes: link_status
-                    .map_or(0, |link_status| link_status.unsent_bytes.load(Ordering::Relaxed)),
-            };
-            let is_up = link.is_up && link.is_alive(unix_ms());
-            view.links.insert(node.id, NodeLink { is_up, ..link });
+        let known = self.shared.cluster.view();
+        let is_same = known.as_ref().is_some_and(|known| {
+            (known.me, &known.topology, &known.raft) == (view.me, &view.topology, &view.raft)
+        });
+        let mut is_published = !is_same;
+        // This runs after each message, and the links take time for each node.
+        if std::mem::take(&mut self.are_links_outdated) || !is_same {
+            let others = view.topology.nodes().filter(|node| node.id != view.me);
+            view.links = others.map(|node| (node.id, self.link_to(node))).collect();
+            is_published |= known.is_some_and(|known| known.links != view.links);
         }
-        let flags = |link: &NodeLink| (link.no_failover, link.is_unhealthy);
-        let is_new = |known: Arc<ClusterView>| {
-            // Each message updates when a node was last heard. That alone can wait for the next
-            // second.
-            let is_minor = (known.me, &known.topology, &known.raft)
-                == (view.me, &view.topology, &view.raft)
-                && known.links.values().map(flags).eq(view.links.values().map(flags));
-            !is_minor || self.ticks.is_multiple_of(HEARTBEAT_TICKS) && known.links != view.links
-        };
         let is_awaited = self.control_plane.is_failover_group() || view.topology.has_shared_state();
-        let is_published = self.shared.cluster.view().is_none_or(is_new);
         // Cores must redirect clients to the new primary before they reject writes.
         if is_published {
             self.shared.cluster.publish(view.clone());

@@ -1,5 +1,5 @@
 //! Proposes the changes that bring the topology to a wanted state: that of a restored backup, and
-//! the number of replicas of `cluster-replicas`.
+//! the number and placement of the replicas of `cluster-replicas`.
 
 use std::{collections::BTreeMap, fs};
 
@@ -19,11 +19,18 @@ pub(super) struct ReconcileState {
     restored: Option<RestoredNode>,
     /// On the leader, the tick since which each unreachable node has been so.
     silent_since: BTreeMap<NodeId, u64>,
+    /// On the leader, the version of the topology, and the tick since which it has had that with
+    /// all nodes reachable.
+    stable_since: Option<(u64, u64)>,
 }
 
 impl ReconcileState {
     pub(super) fn new(config: &Config) -> Self {
-        Self { restored: RestoredNode::read(config), silent_since: BTreeMap::new() }
+        Self {
+            restored: RestoredNode::read(config),
+            silent_since: BTreeMap::new(),
+            stable_since: None,
+        }
     }
 }
 
@@ -66,6 +73,7 @@ impl ClusterThread {
         let (config, is_leader) =
             (self.shared.config().1, self.control_plane.raft_member().is_leader());
         let before = std::mem::take(&mut self.reconcile.silent_since);
+        let stable_since = self.reconcile.stable_since.take();
         let (Ok(wanted), true) = (usize::try_from(config.cluster.wanted_replicas), is_leader)
         else {
             return;
@@ -73,11 +81,24 @@ impl ClusterThread {
         let since = |node| (node, before.get(&node).copied().unwrap_or(self.ticks));
         let silent: BTreeMap<_, _> = self.unreachable_nodes().into_keys().map(since).collect();
         let ticks_max = SILENT_TIMEOUTS * config.failover_timeout_ms() / TICK.as_millis() as u64;
-        let entry = self.control_plane.topology().plan_replica_change(
-            wanted,
-            &|node| silent.contains_key(&node),
-            &|node| silent.get(&node).is_some_and(|since| self.ticks - since > ticks_max),
-        );
+        let topology = self.control_plane.topology();
+        let mut entry =
+            topology.plan_replica_change(wanted, &|node| silent.contains_key(&node), &|node| {
+                silent.get(&node).is_some_and(|since| self.ticks - since > ticks_max)
+            });
+        // No exchange starts during an outage or a rolling restart.
+        match stable_since
+            .filter(|(version, _)| *version == topology.version() && silent.is_empty())
+        {
+            None => self.reconcile.stable_since = Some((topology.version(), self.ticks)),
+            Some((_, since)) if self.ticks - since > ticks_max && entry.is_none() => {
+                let is_pinned =
+                    |node| self.control_plane.status_of(node).is_none_or(|of| of.no_failover);
+                let in_sync_min = config.replica.min_replicas as usize;
+                entry = topology.plan_automatic_exchange(wanted, in_sync_min, &is_pinned);
+            }
+            unchanged => self.reconcile.stable_since = unchanged,
+        }
         self.reconcile.silent_since = silent;
         if let Some(entry) = entry {
             tracing::info!("To reach cluster-replicas {wanted}, the leader proposes {entry:?}");

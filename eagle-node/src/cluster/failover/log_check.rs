@@ -73,6 +73,11 @@ impl LogCheck {
         Self { stage: LogCheckStage::Polling, votes: VoteCheck::pending(), ..Self::default() }
     }
 
+    /// Records a heartbeat of another node.
+    pub(in crate::cluster) fn record_running(&mut self, node: NodeId) {
+        self.votes.record_running(node);
+    }
+
     pub(super) fn is_done(&self) -> bool {
         self.stage == LogCheckStage::Done
     }

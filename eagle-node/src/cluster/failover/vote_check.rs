@@ -13,11 +13,14 @@
 //! A node whose log is a copy of the file abstains likewise. Only abstaining needs more than a
 //! majority, and no intact node abstains.
 //!
+//! Each request opens a connection, so a learner asks only once its vote is requested, and a
+//! learner that has responded is not asked again.
+//!
 //! A *watermark* is the latest state of a node that another has seen and stored: the *generation*
 //! of its directory, which grows with its data, or the index of its log. A rollback is missed if
 //! the nodes that respond have seen nothing after the snapshot. A *tick* is 100 ms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{incarnation::is_stale, pool_check::GenerationWatermark};
 use crate::{
@@ -60,6 +63,10 @@ pub(crate) struct VoteCheck {
     /// Why its log may be an old one.
     suspicion: Option<&'static str>,
     requested_at: Option<u64>,
+    /// The tick of the next round that includes silent learners, and voters that have responded.
+    full_round_at: u64,
+    /// The nodes that have sent a heartbeat since the last round.
+    running: BTreeSet<NodeId>,
     /// When another node was first heard, and whether the wait for the rest is over.
     contacted_at: Option<u64>,
     has_waited: bool,
@@ -73,6 +80,10 @@ pub(crate) struct VoteCheck {
 impl VoteCheck {
     pub(super) fn pending() -> Self {
         Self { is_pending: true, keeps_watermarks: true, ..Self::default() }
+    }
+
+    pub(super) fn record_running(&mut self, node: NodeId) {
+        self.running.extend(self.is_pending.then_some(node));
     }
 }
 
@@ -94,12 +105,32 @@ impl ControlPlane {
             self.refresh_log_watermarks();
         }
         self.restrict_votes();
-        let interval = if self.awaits_log_summary() { POLL_TICKS } else { RETRY_TICKS };
-        let check = &mut self.log_check.votes;
-        if check.is_pending && check.requested_at.is_none_or(|at| self.now_tick >= at + interval) {
-            check.requested_at = Some(self.now_tick);
-            self.request_log_summaries(|_, _| true);
+        let (check, member) = (&self.log_check.votes, &self.raft_member);
+        // An old log may not show that this node has become a voter.
+        let may_vote = member.is_voter() || member.has_withheld_vote();
+        if check.is_pending && (may_vote || check.suspicion.is_some()) {
+            self.poll_log_summaries();
         }
+    }
+
+    fn poll_log_summaries(&mut self) {
+        let interval = if self.awaits_log_summary() { POLL_TICKS } else { RETRY_TICKS };
+        let (now, check) = (self.now_tick, &mut self.log_check.votes);
+        if check.requested_at.is_some_and(|at| now < at + interval) {
+            return;
+        }
+        check.requested_at = Some(now);
+        let (is_full_round, running) =
+            (now >= check.full_round_at, std::mem::take(&mut check.running));
+        if is_full_round {
+            check.full_round_at = now + POLL_TICKS;
+        }
+        self.request_log_summaries(|this, node| {
+            match this.log_check.votes.responses.contains_key(&node) {
+                true => is_full_round && this.is_voter(node),
+                false => is_full_round || this.is_voter(node) || running.contains(&node),
+            }
+        });
     }
 
     fn awaits_log_summary(&self) -> bool {

@@ -22,6 +22,9 @@
 //! primary's time-limited right to serve. It is requested as a ReadIndex, and the leader adds the
 //! duration to the request's context.
 
+mod leases;
+mod transfer;
+
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use protobuf::Message as _;
@@ -133,6 +136,11 @@ pub struct RaftMember {
     lease_responses: Vec<(u64, u64, Option<u64>)>,
     /// Number of lease requests sent.
     lease_requests: u64,
+    /// The term in which the last one was granted.
+    lease_term: u64,
+    /// As the leader: requests have been queued since the last ready batch.
+    has_new_lease_requests: bool,
+    disk: transfer::SlowDiskState,
     /// As the leader: the last lease request of each member, and the longest lease to grant.
     grants: LeaseGrants,
     /// The member has acknowledged entries up to this index. Its log may be an old copy that lacks
@@ -203,6 +211,9 @@ impl RaftMember {
             renewal_interval: None,
             lease_responses: Vec::new(),
             lease_requests: 0,
+            lease_term: 0,
+            has_new_lease_requests: false,
+            disk: transfer::SlowDiskState::default(),
             grants: LeaseGrants::default(),
             acked_index: 0,
             abstains_until: 0,
@@ -277,9 +288,7 @@ impl RaftMember {
         self.was_leader = self.is_leader();
         if self.leader().is_none() {
             self.catch_up_index = None;
-        } else if self.catch_up_index.is_none()
-            || self.renewal_interval.is_some_and(|interval| self.now_tick.is_multiple_of(interval))
-        {
+        } else if self.catch_up_index.is_none() || self.is_renewal_due() {
             self.request_lease();
         }
     }
@@ -290,43 +299,6 @@ impl RaftMember {
             self.raft.raft.leader_id = raft::INVALID_ID;
             self.catch_up_index = None;
         }
-    }
-
-    /// Sends a ReadIndex request. The leader responds with its commit index once a majority has
-    /// confirmed its leadership.
-    pub(crate) fn request_lease(&mut self) {
-        // A response meant for an earlier start would be stale.
-        self.lease_requests += 1;
-        let request = LeaseRequest {
-            start_id: self.start_id,
-            tick: self.now_tick,
-            serial: self.lease_requests,
-        };
-        if let Some(context) = self.grant_lease(self.id(), &request.encode()) {
-            self.raft.read_index(context);
-        }
-    }
-
-    /// The context with which a member's request proceeds. `None` for a duplicate.
-    fn grant_lease(&mut self, member: u64, context: &[u8]) -> Option<Vec<u8>> {
-        if !self.is_leader() {
-            return Some(context.to_vec());
-        }
-        let node = self.topology().nodes().find(|node| node.id.raft_id() == member);
-        let bound_ms = node.map_or(0, |node| node.addresses.node_timeout_ms / 2);
-        self.grants.grant(member, context, bound_ms)
-    }
-
-    /// Sets the longest lease that this member grants as the leader.
-    pub(crate) fn set_lease_ms_max(&mut self, longest_ms: u64) {
-        self.grants.lease_ms_max = longest_ms;
-    }
-
-    /// The lease duration that came with [`Self::last_lease_tick`], if the leader specified one.
-    pub(crate) fn granted_lease_ms(&self) -> Option<u64> {
-        let known =
-            self.lease_responses.iter().filter(|(_, index, _)| *index <= self.applied_index());
-        known.max_by_key(|(request_tick, ..)| *request_tick)?.2
     }
 
     /// Whether a message shows that this member has acknowledged entries that its log lacks.
@@ -422,10 +394,15 @@ impl RaftMember {
         match message.get_msg_type() {
             MessageType::MsgReadIndex if self.denied_members.contains(&message.from) => return,
             MessageType::MsgReadIndex => {
-                let context = self.grant_lease(message.from, &message.entries[0].data);
-                let Some(context) = context else { return };
-                message.entries[0].data = context.into();
+                self.last_heard.insert(message.from, self.now_tick);
+                return self.step_lease_request(message);
             }
+            MessageType::MsgPropose
+                if message.entries.iter().all(|it| self.is_appended(&it.data)) =>
+            {
+                return;
+            }
+            MessageType::MsgTimeoutNow if self.declines_offer(&message) => return,
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse
@@ -460,11 +437,20 @@ impl RaftMember {
 
     /// Sends a proposal to the leader. It may get lost.
     pub fn propose(&mut self, proposal: &TopologyProposal) {
-        if self.stop_reason.is_none() {
-            let data = serde_json::to_vec(proposal).expect("plain data");
+        let data = serde_json::to_vec(proposal).expect("plain data");
+        if self.stop_reason.is_none() && !self.is_appended(&data) {
             // Without a leader it is treated as lost.
             let _ = self.raft.propose(Vec::new(), data);
         }
+    }
+
+    /// Whether this member leads, and has yet to apply an entry with this proposal. Each retry
+    /// would cost another sync, on a disk that is already too slow for the proposer.
+    fn is_appended(&self, data: &[u8]) -> bool {
+        let stored = self.raft.store().persisted.entries.iter().rev();
+        let unapplied = stored.take_while(|entry| entry.index > self.applied_index());
+        let mut entries = unapplied.chain(self.raft.raft.raft_log.unstable_entries());
+        self.is_leader() && entries.any(|entry| entry.get_data() == data)
     }
 
     /// The next ready batch, if there is anything to do.
@@ -483,6 +469,8 @@ impl RaftMember {
                 ..RaftReady::default()
             });
         }
+        self.confirm_lease_requests();
+        self.offer_leadership_if_slow();
         if self.raft.has_ready() {
             let mut ready = self.raft.ready();
             let messages = ready.take_messages();
@@ -491,6 +479,7 @@ impl RaftMember {
                     && request.start_id == self.start_id
                 {
                     self.catch_up_index = self.catch_up_index.or(Some(read_state.index));
+                    self.lease_term = self.term();
                     self.lease_responses.push((request.tick, read_state.index, lease_ms));
                 }
             }
@@ -557,30 +546,10 @@ impl RaftMember {
         outcome
     }
 
-    /// Sets the interval between lease requests, in ticks. `None` turns them off.
-    pub fn set_renewal_interval(&mut self, interval: Option<u64>) {
-        self.renewal_interval = interval;
-    }
-
-    /// The tick of the last answered lease request whose commit index has been applied.
-    pub fn last_lease_tick(&mut self) -> Option<u64> {
-        let applied = self.applied_index();
-        let known = self.lease_responses.iter().filter(|(_, index, _)| *index <= applied);
-        let last = known.map(|(request_tick, ..)| *request_tick).max();
-        self.lease_responses
-            .retain(|(request_tick, ..)| last.is_none_or(|last| *request_tick >= last));
-        last
-    }
-
     /// The current tick.
     #[must_use]
     pub fn now_tick(&self) -> u64 {
         self.now_tick
-    }
-
-    /// Ignores lease requests from these members from now on.
-    pub(crate) fn deny_leases(&mut self, member_ids: Vec<u64>) {
-        self.denied_members = member_ids;
     }
 
     /// Stops taking part in Raft.
@@ -588,24 +557,19 @@ impl RaftMember {
         self.stop_reason = Some(reason.to_owned());
     }
 
-    /// Transfers leadership if this member is the leader. With `None`, picks the voter with the
-    /// longest log. Returns false if no other voter could lead.
-    pub fn transfer_leadership(&mut self, to: Option<u64>) -> bool {
-        let raft = &self.raft.raft;
-        let voters = self
-            .conf_state()
-            .voters
-            .iter()
-            .filter(|voter| **voter != raft.id && self.is_reachable(**voter));
-        let best =
-            voters.max_by_key(|voter| raft.prs().get(**voter).map(|progress| progress.matched));
-        let to = to.or(best.copied());
-        if let Some(to) = to
-            && self.is_leader()
-        {
-            self.raft.transfer_leader(to);
-        }
-        to.is_some()
+    /// The voters, including the outgoing ones during a change.
+    pub(crate) fn voters(&self) -> impl Iterator<Item = u64> {
+        let ConfState { voters, voters_outgoing, .. } = self.conf_state();
+        voters.iter().chain(voters_outgoing.iter().filter(|id| !voters.contains(id))).copied()
+    }
+
+    pub(crate) fn is_voter(&self) -> bool {
+        self.voters().any(|id| id == self.id())
+    }
+
+    /// On the leader, the index up to which a member is known to have its log.
+    fn matched_index(&self, member: u64) -> u64 {
+        self.raft.raft.prs().get(member).map_or(0, |progress| progress.matched)
     }
 
     /// The member's Raft ID.
@@ -687,7 +651,8 @@ impl RaftMember {
 
     fn encode_messages(&mut self, messages: Vec<Message>) -> Vec<RaftMessage> {
         let mut encoded = Vec::new();
-        for message in messages {
+        for mut message in messages {
+            self.mark_offer(&mut message);
             encoded.push(RaftMessage::new(&message));
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 // If it gets lost, the next heartbeat shows that the receiver still lacks it.
@@ -745,7 +710,7 @@ impl RaftMember {
         let last = raft.raft_log.last_index();
         let health = |id: u64| {
             let heard = self.last_heard.get(&id).copied();
-            let matched = raft.prs().get(id).map_or(0, |progress| progress.matched);
+            let matched = self.matched_index(id);
             match heard {
                 _ if id == raft.id => MemberProgress::Current,
                 Some(heard) if now - heard >= self.tuning.voter_timeout_ticks => {
@@ -764,14 +729,18 @@ impl RaftMember {
         let nodes = self.topology().nodes();
         let members =
             nodes.map(|node| (node.id.raft_id(), node.addresses.failure_domain())).collect();
+        let async_nodes = self.topology().nodes().filter(|node| node.addresses.is_async);
+        let async_ids = async_nodes.map(|node| node.id.raft_id()).collect();
         // The next step towards 1, 3 or 5 voters that are spread over zones and hosts.
-        match voters::next(self.conf_state(), &members, raft.id, health) {
+        match voters::next(self.conf_state(), &members, &async_ids, raft.id, health) {
             voters::VoterStep::None => {}
             // If it gets lost, a later tick proposes it again.
             voters::VoterStep::Change(change) => {
                 drop(self.raft.propose_conf_change(Vec::new(), change));
             }
-            voters::VoterStep::TransferLeadership(to) => self.raft.transfer_leader(to),
+            voters::VoterStep::TransferLeadership(to) => {
+                self.transfer_leadership(Some(to));
+            }
         }
         // Silence is counted from the first tick in which a member could have been heard.
         for id in self.conf_state().voters.clone() {

@@ -27,12 +27,14 @@ impl RaftMessage {
 }
 
 /// Whether a message is a reaction to one from its receiver. All other messages come from leaders
-/// and candidates.
+/// and candidates. So does the grant of a lease: if both sides followed the routes of the other,
+/// a detour would never end.
 pub(crate) fn is_response(message: &Message) -> bool {
     !matches!(
         message.get_msg_type(),
         MessageType::MsgAppend
             | MessageType::MsgHeartbeat
+            | MessageType::MsgReadIndexResp
             | MessageType::MsgSnapshot
             | MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote

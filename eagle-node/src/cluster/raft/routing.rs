@@ -61,7 +61,7 @@ impl RouteTable {
         }
     }
 
-    /// Chooses the routes for a message to a member. Any of the `others` could forward it.
+    /// Chooses the routes for a message to a member. Any of the sorted `others` could forward it.
     pub(crate) fn choose(
         &self,
         to: u64,
@@ -75,7 +75,7 @@ impl RouteTable {
         if is_response {
             let forwarded = route.and_then(|route| route.forwarded).filter(|(via, at)| {
                 // A forgotten node forwards nothing.
-                is_fresh(Some(*at)) && others.contains(via)
+                is_fresh(Some(*at)) && others.binary_search(via).is_ok()
             });
             let is_direct =
                 forwarded.is_none() || is_fresh(route.and_then(|route| route.direct_at));
@@ -84,11 +84,12 @@ impl RouteTable {
         if is_fresh(route.and_then(|route| route.response_at)) {
             return RouteChoice { is_direct: true, via: None };
         }
-        let others: Vec<u64> = others.iter().copied().filter(|other| *other != to).collect();
+        // The search starts at a random member, and usually ends there.
+        let (before, after) = others.split_at(rng.usize(..others.len().max(1)));
+        let mut others = after.iter().chain(before).copied().filter(|other| *other != to);
         let responds =
             |other: &u64| is_fresh(self.routes.get(other).and_then(|route| route.response_at));
-        let responsive: Vec<u64> = others.iter().copied().filter(responds).collect();
-        let via = rng.choice(if responsive.is_empty() { others } else { responsive });
+        let via = others.clone().find(responds).or_else(|| others.next());
         RouteChoice { is_direct: true, via }
     }
 }

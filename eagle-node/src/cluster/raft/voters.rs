@@ -7,7 +7,8 @@
 //! | 3, 4 | 3 |
 //! | 5 and more | 5 |
 //!
-//! All other members are learners. They have the whole log and can become voters at once.
+//! All other members are learners. They have the whole log and can become voters at once. A member
+//! with `cluster-replica-async` is not counted, and votes only as long as no other one can.
 //!
 //! Voters are spread over zones first and hosts second, so that a majority survives the loss of any
 //! one. Three vote instead of five if only that achieves this: with 4, 1 and 1 nodes on three
@@ -45,7 +46,7 @@ pub(super) enum VoterStep {
     None,
     /// Propose this change.
     Change(ConfChangeV2),
-    /// Transfer leadership to this voter, because the leader is no longer in the cluster.
+    /// Transfer leadership to this voter, because the leader may no longer vote.
     TransferLeadership(u64),
 }
 
@@ -53,6 +54,7 @@ pub(super) enum VoterStep {
 pub(super) fn next(
     conf: &ConfState,
     members: &MemberDomains<'_>,
+    async_ids: &BTreeSet<u64>,
     me: u64,
     health: impl Fn(u64) -> MemberProgress,
 ) -> VoterStep {
@@ -62,7 +64,19 @@ pub(super) fn next(
     }
     let voters: BTreeSet<u64> = conf.voters.iter().copied().collect();
     let learners: BTreeSet<u64> = conf.learners.iter().copied().collect();
-    let mut desired_voters = desired_voters(&voters, &learners, members, me, health);
+    let mut candidates = members.clone();
+    // A leader that leaves needs a successor, even an asynchronous one.
+    if members.contains_key(&me) || async_ids.len() < members.len() {
+        candidates.retain(|id, _| !async_ids.contains(id));
+    }
+    let mut desired_voters = desired_voters(&voters, &learners, &candidates, me, &health);
+    if async_ids.contains(&me) {
+        desired_voters.retain(|id| health(*id) == MemberProgress::Current);
+        if let Some(next) = desired_voters.intersection(&voters).next() {
+            return VoterStep::TransferLeadership(*next);
+        }
+        desired_voters.extend(voters.iter().filter(|id| members.contains_key(id)));
+    }
     let mut changes = Vec::new();
     if members.contains_key(&me) {
         let known = voters.union(&learners);
@@ -203,7 +217,7 @@ mod tests {
         let health =
             |id| if gone.contains(&id) { MemberProgress::Gone } else { MemberProgress::Current };
         for _ in 0..10 {
-            let change = match next(&conf, &members, me, health) {
+            let change = match next(&conf, &members, &BTreeSet::new(), me, health) {
                 VoterStep::None => return (conf.voters, conf.learners, None),
                 VoterStep::TransferLeadership(to) => return (conf.voters, conf.learners, Some(to)),
                 VoterStep::Change(change) => change,

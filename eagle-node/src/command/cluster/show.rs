@@ -4,8 +4,9 @@
 //! They read this node's copy of the topology (the cluster's nodes, slots and roles, replicated by
 //! Raft). A *group* is a primary with its replicas. Redis Cluster calls that a shard.
 
-use std::{fmt::Write as _, sync::atomic::Ordering};
+use std::{fmt::Write as _, ops::RangeInclusive, sync::atomic::Ordering};
 
+use eagle_pmem::SLOTS_PER_BLOCK;
 use eagle_resp::Reply;
 use eagle_shard::{compact_sort::CompactSort, error::Error, slot::SlotId};
 
@@ -140,7 +141,7 @@ fn write_node_line(
     };
     let primary = primary.map_or_else(|| "-".to_owned(), |primary| primary.to_string());
     let link = view.links.get(&node.id);
-    if link.map_or(is_me && config.cluster.no_failover, |link| link.no_failover) {
+    if link.map_or(is_me && config.cluster.declines_failover(), |link| link.no_failover) {
         flags.push_str(",nofailover");
     }
     let (last_seen_ms, is_up) =
@@ -170,16 +171,18 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     let uses_tls = call.session.uses_tls();
     let mut ranges: Vec<(u16, u16, u16, &TopologyNode)> = Vec::new();
     for node in view.topology.nodes() {
-        for slot in view.topology.slots_of(node.id).iter() {
-            // A node may have a port for each core, so its slots can have different ports.
+        let slots = view.topology.slots_of(node.id);
+        // A node may have a port for each core, so its blocks of slots can have different ports.
+        let step = if node.addresses.shard_ports.is_empty() { u16::MAX } else { SLOTS_PER_BLOCK };
+        for (slot, end) in slots.ranges().flat_map(|range| split_at_multiples(range, step)) {
             let port = node.addresses.port_of(slot, uses_tls);
             match ranges.last_mut() {
                 Some((_, last, range_port, owner))
                     if *last + 1 == slot.get() && *range_port == port && owner.id == node.id =>
                 {
-                    *last = slot.get();
+                    *last = end;
                 }
-                _ => ranges.push((slot.get(), slot.get(), port, node)),
+                _ => ranges.push((slot.get(), end, port, node)),
             }
         }
     }
@@ -200,6 +203,17 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
         }
     }
     Ok(())
+}
+
+/// Splits a range of slots before each multiple of `step`. Yields each part's first and last slot.
+fn split_at_multiples(
+    range: RangeInclusive<u16>,
+    step: u16,
+) -> impl Iterator<Item = (SlotId, u16)> {
+    let (first, last) = range.into_inner();
+    (first / step..=last / step).filter_map(move |part| {
+        Some((SlotId::new(first.max(part * step))?, last.min(part * step + (step - 1))))
+    })
 }
 
 /// The replicas of a node.

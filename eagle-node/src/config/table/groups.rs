@@ -42,7 +42,7 @@ pub const GROUPS: &[DirectiveGroup] = &[
     group("Failover groups", "failover-groups.md",
         "failover-group primary-port sentinel-* cluster-witness"),
     group("Nodes of a cluster or failover group", "cluster.md",
-        "cluster-* deployment-name shard-ports"),
+        "cluster-* availability-zone deployment-name shard-ports"),
     group("Logs and monitoring", "monitoring.md",
         "admin-* log* crash-* latency-* slowlog-* commandlog-*"),
     group("Service", "install.md", "supervised shutdown-*"),

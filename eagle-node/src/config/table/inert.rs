@@ -48,7 +48,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("aof_rewrite_cpulist", ValueFormat::Text, "").alias("aof-rewrite-cpulist").startup_only(),
     inert("auto-aof-rewrite-min-size", ValueFormat::Memory(0, MAX), "64mb"),
     inert("auto-aof-rewrite-percentage", ValueFormat::Integer(0, I32), "100"),
-    inert("availability-zone", ValueFormat::Text, ""),
     inert("bgsave_cpulist", ValueFormat::Text, "").alias("bgsave-cpulist").startup_only(),
     inert("bind-source-addr", ValueFormat::Text, ""),
     inert("bio_cpulist", ValueFormat::Text, "").alias("bio-cpulist").startup_only(),

@@ -600,12 +600,28 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "never take over from the primary automatically").alias("cluster-slave-no-failover")
         .long("Never become the primary automatically, neither when the primary fails nor when it \
                stops. CLUSTER FAILOVER still works."),
+    live("cluster-replica-async", ValueFormat::Flag, "no",
+        ConfigField::Flag(field!(cluster.is_async)),
+        "replicate without delaying writes, and never vote")
+        .long("For a replica in another region: no write waits for this node, it does not vote, \
+               and only CLUSTER FAILOVER TAKEOVER or 'eagle-node cluster recover' promotes it. It \
+               may lack acknowledged writes."),
     live("cluster-zone", ValueFormat::Custom(CustomSyntax::Zone), "",
         ConfigField::Text(field!(cluster.zone)),
         "zone or rack of this node, \"\" for none")
-        .long("The failure domain of this node: an availability zone, a rack, or the machine of a \
-               container. Voters and new replicas are spread over zones, and within them over \
-               hosts. \"\" is none."),
+        .long("The failure domain of this node, such as an availability zone or a rack. Voters and \
+               replicas are spread over zones, and within them over hosts. \"\" is the value of \
+               availability-zone."),
+    live("availability-zone", ValueFormat::Text, "",
+        ConfigField::Text(field!(cluster.availability_zone)),
+        "zone that INFO and HELLO report")
+        .long("The zone that INFO and HELLO report, so that clients can read from a replica in \
+               their own zone. \"\" is the value of cluster-zone."),
+    live("cluster-machine", ValueFormat::Text, "",
+        ConfigField::Text(field!(cluster.machine)),
+        "name of the host that runs this node's container")
+        .long("Nodes with the same value count as one host when voters and replicas are spread. \
+               \"\" is the address that the node announces."),
     live("cluster-rebalance", ValueFormat::Choice(&["no", "auto"]), "no",
         ConfigField::Choice(field!(cluster.auto_rebalance)),
         "whether a new node takes its share of the slots by itself")
@@ -617,7 +633,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "wanted number of replicas of each primary, -1 for any")
         .long("The wanted number of replicas of each primary. With 'cluster-rebalance auto', new \
                nodes become replicas until it is reached. The leader moves surplus replicas to \
-               primaries with too few, and removes those that stay silent. -1 is any number."),
+               primaries with too few, removes those that stay silent, and from 2 on spreads them \
+               over zones and hosts. -1 is any number."),
     fixed("deployment-name", ValueFormat::Text, "",
         ConfigField::Text(field!(cluster.deployment_name)),
         "name that distinguishes this deployment from its copies")

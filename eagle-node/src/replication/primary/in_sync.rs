@@ -18,8 +18,8 @@
 //! - An earlier primary that may still serve reads stays in sync, so each later primary waits for
 //!   it, however many elections follow.
 //!
-//! A replica is removed if it has no link, is silent, or lags ([`super::lag`]). This module has no
-//! clock and no I/O.
+//! A replica is removed if it has no link, is silent, lags ([`super::lag`]), or is asynchronous.
+//! This module has no clock and no I/O.
 //!
 //! A *group* is a primary with its replicas. Its *in-sync set* is the members that have all
 //! acknowledged writes, as recorded in the topology (the cluster's nodes, slots and roles,
@@ -66,6 +66,8 @@ struct ReplicaProgress {
     may_join_at_ms: u64,
     /// It is about to shut down.
     is_leaving: bool,
+    /// It has `cluster-replica-async`.
+    is_async: bool,
     /// It has connected since the election, so it knows of the election and is not a primary.
     has_connected: bool,
     /// It waits for a snapshot, which it only gets once it is out of sync.
@@ -213,7 +215,7 @@ impl InSyncSet {
             let pause_ms = if is_new { RECONNECT_GRACE_MS } else { 0 };
             let new =
                 ReplicaProgress { last_heard_ms: now_ms + pause_ms, ..ReplicaProgress::default() };
-            self.replicas.entry(*node).or_insert(new);
+            self.replicas.entry(*node).or_insert(new).is_async = topology.is_async(*node);
         }
         self.incarnations = topology.nodes().map(|node| (node.id, node.incarnation)).collect();
         self.joining.take_if(|(node, _)| !known.contains(node));
@@ -447,6 +449,7 @@ impl InSyncSet {
             self.replicas.get(node).is_none_or(|progress| {
                 let silent_ms = now_ms.saturating_sub(progress.last_heard_ms);
                 progress.is_leaving
+                    || progress.is_async
                     || progress.awaits_snapshot
                     || progress.offset.is_none() && silent_ms >= DISCONNECT_TIMEOUT_MS
                     || progress.timeout_reason(now_ms).is_some()
@@ -485,6 +488,7 @@ impl InSyncSet {
         let is_near = |(node, progress): &(&NodeId, &ReplicaProgress)| {
             !in_sync.contains(node)
                 && !progress.is_leaving
+                && !progress.is_async
                 && progress.may_join_at_ms <= now_ms
                 && progress.keeps_up(now_ms)
                 && self.gated_offset.is_some_and(|gated| progress.synced_offset >= gated)

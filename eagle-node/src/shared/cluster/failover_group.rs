@@ -158,7 +158,9 @@ impl SharedState {
     ) -> GroupMember {
         let group = view.topology.failover_group().filter(|group| group.contains(node.id));
         let (is_up, no_failover, replication_offset) = match view.links.get(&node.id) {
-            _ if node.id == view.me => (true, config.cluster.no_failover, self.replicas.offset()),
+            _ if node.id == view.me => {
+                (true, config.cluster.declines_failover(), self.replicas.offset())
+            }
             Some(link) => (link.is_up, link.no_failover, link.replication_offset),
             None => (false, false, 0),
         };

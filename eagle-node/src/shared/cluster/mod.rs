@@ -69,6 +69,14 @@ pub struct ClusterView {
     pub links: BTreeMap<NodeId, NodeLink>,
 }
 
+impl ClusterView {
+    /// See [`Topology::is_fault_tolerant`].
+    pub(crate) fn is_fault_tolerant(&self) -> bool {
+        let is_up = |node| self.links.get(&node).is_none_or(|link| link.is_up);
+        self.topology.is_fault_tolerant(&self.raft.voters, &is_up)
+    }
+}
+
 /// The Raft group as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {

@@ -26,6 +26,7 @@ mod power_loss;
 mod replica_link;
 pub mod rewind;
 mod scenarios;
+mod zones;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -34,7 +35,7 @@ use std::{
 };
 
 use eagle_node::{
-    cluster::{PoolReport, failover::incarnation},
+    cluster::failover::incarnation,
     config::{Config, SyncMode},
     core::jobs::ClusterChange,
     engine::replication::{StreamBatch, StreamEvent},
@@ -312,20 +313,15 @@ impl SimGroup {
     }
 
     fn tick(&mut self) -> Result<(), String> {
-        for node in 0..self.nodes {
+        for node in 0..self.members.len() {
             let timeout = self.timeouts_ms[node] / TICK_MS;
             if !self.world.is_paused(node)
                 && let Some(control_plane) = self.world.control_plane_mut(node)
             {
-                match self.members.get_mut(node) {
-                    Some(member) => member.report_status(control_plane, timeout, self.ms),
-                    None => {
-                        control_plane.report_pools(PoolReport::default());
-                        control_plane.report_own_status(None, timeout);
-                    }
-                }
+                self.members[node].report_status(control_plane, timeout, self.ms);
             }
         }
+        self.world.report_statuses(self.members.len()..self.nodes);
         let proposals = self.members.iter().filter_map(|member| member.shared().cluster.proposal());
         for proposal in proposals {
             if !self.uncommitted.contains(&proposal) {

@@ -1,6 +1,7 @@
 //! Tests that a cluster heals itself: voters are spread over hosts and zones, a primary that runs
 //! but cannot serve is replaced, and a restart needs no full sync.
 
+mod async_replica;
 mod placement;
 pub(crate) mod primaries;
 mod restarts;

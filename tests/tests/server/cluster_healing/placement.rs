@@ -7,13 +7,13 @@ use eagle_node::topology::{
 };
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{ClusterNode, TestCluster},
+    cluster::{ClusterNode, TestCluster, text},
     http,
     ports::free_port,
     process::run_eagledb,
 };
 
-use super::{expect_ok, join, request, wait_until};
+use super::{expect_ok, has_in_sync, join, request, request_when_ready, wait_until};
 
 const SMALL: [&str; 4] = ["--shards", "1", "--pool", "none"];
 
@@ -129,4 +129,65 @@ fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
     }
     let yields = [5, 6, 7].map(|node| topology.has_better_replica_candidate(id(node), id(2)));
     assert_eq!(yields, [true, false, true]);
+}
+
+#[test]
+fn rebalance_spreads_groups_that_share_a_machine() {
+    // It exchanges their replicas, unless a primary would refuse writes meanwhile.
+    let admin = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let start = |(node, machine): (usize, &str)| {
+        let port = if node == 0 { admin.port() } else { 0 }.to_string();
+        ClusterNode::start(
+            &[&SMALL[..], &["--cluster-machine", machine, "--admin-port", &port]].concat(),
+        )
+    };
+    let cluster =
+        TestCluster { nodes: ["a", "b", "a", "c"].into_iter().enumerate().map(start).collect() };
+    join(&cluster);
+    cluster.await_voters(3);
+    expect_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 8191");
+    expect_ok(&cluster, 1, "CLUSTER ADDSLOTSRANGE 8192 16383");
+    for (primary, key) in [(0, "b"), (1, "a")] {
+        expect_ok(&cluster, primary, &format!("SET {key} kept"));
+        expect_ok(&cluster, primary + 2, &format!("CLUSTER REPLICATE {}", cluster.id(primary)));
+        wait_until(&cluster, "it is in sync", || has_in_sync(&cluster, primary, 1));
+    }
+    let page = |path| http::get(admin, path).expect("an answer").body;
+    let warning = "The host a has these primaries";
+    wait_until(&cluster, "the warning is shown", || {
+        status(&cluster, 0).contains(warning)
+            && page("/health").contains(warning)
+            && page("/metrics").contains("eagle_cluster_groups_concentrated 1\n")
+    });
+    assert!(status(&cluster, 0).contains("zone or host: no"));
+
+    let port = cluster.port(0).to_string();
+    let rebalance = || run_eagledb(&["cluster", "rebalance", "-h", "127.0.0.1", "-p", &port]);
+    expect_ok(&cluster, 0, "CONFIG SET min-replicas-to-write 1");
+    wait_until(&cluster, "it refuses", || rebalance().1.contains("would refuse writes"));
+    expect_ok(&cluster, 0, "CONFIG SET min-replicas-to-write 0");
+    wait_until(&cluster, "it succeeds", || rebalance().0 == 0);
+    wait_until(&cluster, "any host may fail", || {
+        status(&cluster, 0).contains("zone or host: yes")
+            && page("/metrics").contains("eagle_cluster_fault_tolerant 1\n")
+    });
+    cluster.fail_over(3);
+    assert_eq!(request_when_ready(&cluster, 3, "GET b"), "kept");
+    assert_eq!(cluster.key_counts(), [1; 4]);
+}
+
+#[test]
+fn clients_are_told_the_zone() {
+    // As in Valkey, HELLO has the field only if there is a zone.
+    let cluster = TestCluster::start(1, &SMALL);
+    let hello = || match cluster.connect(0).call(&["HELLO", "2"]) {
+        eagle_resp::RespValue::Array(items) => items[14..].iter().map(text).collect::<Vec<_>>(),
+        other => panic!("{other:?}"),
+    };
+    assert!(hello().is_empty());
+    for (directive, zone) in [("cluster-zone", "rack"), ("availability-zone", "west")] {
+        expect_ok(&cluster, 0, &format!("CONFIG SET {directive} {zone}"));
+        assert_eq!(hello(), ["availability_zone", zone]);
+        assert_eq!(cluster.info_field(0, "availability_zone"), zone);
+    }
 }
