@@ -84,7 +84,8 @@ persistence:
   existingClaim: ""
 
 spread:
-  # Spreads the nodes over zones, and not only over machines.
+  # Pods prefer different zones in any case. This makes it a constraint, for which all machines
+  # need a zone.
   zones: false
   # With DoNotSchedule, a pod waits until the spread can be even.
   whenUnsatisfiable: ScheduleAnyway

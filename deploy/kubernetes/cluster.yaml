@@ -124,6 +124,15 @@ spec:
           type: RuntimeDefault
       # For shutdown-timeout, the handover to a replica, and the last writes.
       terminationGracePeriodSeconds: 150
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: eagledb-cluster
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -161,8 +170,11 @@ spec:
             # A pod's address changes. By this name, a pod without its volume replaces its old node.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
               value: $(POD_NAME).eagledb-cluster-nodes.$(POD_NAMESPACE).svc
-            # Voters and replicas are spread by these two.
+            # Voters and replicas are spread over zones and machines.
             - name: EAGLE_CONF_CLUSTER_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            - name: EAGLE_CONF_CLUSTER_MACHINE
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME

@@ -49,7 +49,13 @@ spec:
       {{- include "eagledb.pod" . | nindent 6 }}
       # For shutdown-timeout, the handover to a replica, and the last writes.
       terminationGracePeriodSeconds: {{ add (index .Values.config "shutdown-timeout") 90 }}
-      {{- with .Values.affinity }}
+      {{- $affinity := deepCopy (.Values.affinity | default dict) }}
+      {{- if and $hasPeers (not .Values.spread.zones) (not (hasKey $affinity "podAntiAffinity")) }}
+      {{- /* Unlike a spread constraint, this does no harm where machines have no zone. */}}
+      {{- $term := dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" (dict "matchLabels" (include "eagledb.selector" . | fromYaml)) }}
+      {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $term))) }}
+      {{- end }}
+      {{- with $affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- if $hasPeers }}
@@ -103,15 +109,16 @@ spec:
             # A pod's address changes. By this name, a pod without its volume replaces its old node.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HOSTNAME
               value: $(POD_NAME).{{ $name }}-nodes.$(POD_NAMESPACE).svc
-            # Voters and replicas are spread by these two.
+            # Voters and replicas are spread over zones and machines.
+            {{- /* Earlier versions do not copy the zone of a machine to its pods. */}}
+            {{- if semverCompare ">=1.35-0" .Capabilities.KubeVersion.Version }}
             - name: EAGLE_CONF_CLUSTER_ZONE
               valueFrom:
-                {{- /* Earlier versions do not copy the zone of a machine to its pods. */}}
-                {{- if and .Values.spread.zones (semverCompare ">=1.35-0" .Capabilities.KubeVersion.Version) }}
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
-                {{- else }}
+            {{- end }}
+            - name: EAGLE_CONF_CLUSTER_MACHINE
+              valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
-                {{- end }}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}

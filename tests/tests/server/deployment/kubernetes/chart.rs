@@ -108,7 +108,11 @@ fn each_mode_is_valid_with_all_options() {
             const ZONE: &str = "topology.kubernetes.io/zone";
             let spread = &manifest.pod_template()["spec"]["topologySpreadConstraints"];
             assert_eq!(spread[1]["topologyKey"], ZONE);
-            let knows_zone = source("EAGLE_CONF_CLUSTER_ZONE").to_string().contains(ZONE);
+            assert_eq!(
+                source("EAGLE_CONF_CLUSTER_MACHINE")["fieldRef"]["fieldPath"],
+                "spec.nodeName"
+            );
+            let knows_zone = manifest.container()["env"].to_string().contains(ZONE);
             assert_eq!(knows_zone, version != "1.30");
         }
     }
