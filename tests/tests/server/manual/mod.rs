@@ -21,15 +21,17 @@ use self::{
 const CLUSTER: &str = "cluster.md";
 const RESIZE: &str = "cluster-resizing.md";
 const REPLICAS: &str = "cluster-replicas.md";
+const ZONES: &str = "cluster-zones.md";
 const SENTINEL: &str = "replication.md";
 const BACKUP: &str = "backup.md#Copy the data folder";
 const MOVING_IN: &str = "moving-in-and-out.md#Move in from Redis";
 const MOVING_OUT: &str = "moving-in-and-out.md#Move out";
-const SECTIONS: [&str; 10] = [
+const SECTIONS: [&str; 11] = [
     failover_group::SECTION,
     CLUSTER,
     RESIZE,
     REPLICAS,
+    ZONES,
     restore::SECTION,
     SENTINEL,
     BACKUP,
@@ -53,6 +55,8 @@ const ADD_REPLICAS: [BlockName; 3] = [
     BlockName(REPLICAS, "add-node"),
     BlockName(CLUSTER, "cluster transfer"),
 ];
+const CREATE_IN_ZONES: [BlockName; 2] =
+    [BlockName(ZONES, "--cluster-zone"), BlockName(ZONES, "--cluster create")];
 const RUN_SENTINEL: [BlockName; 4] = [
     BlockName(SENTINEL, "eagle-node"),
     BlockName(SENTINEL, "REPLICAOF"),
@@ -68,12 +72,13 @@ const MOVE_IN: [BlockName; 2] =
     [BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"), BlockName(MOVING_IN, "CLIENT PAUSE")];
 const MOVE_OUT: [BlockName; 2] =
     [BlockName(MOVING_OUT, "REPLICAOF EAGLEDB_HOST"), BlockName(MOVING_OUT, "CLIENT PAUSE")];
-const PROCEDURES: [&[BlockName]; 11] = [
+const PROCEDURES: [&[BlockName]; 12] = [
     &failover_group::PROCEDURE,
     &restore::PROCEDURE,
     &CREATE_AND_RESIZE,
     &JOIN_AND_RECOVER,
     &ADD_REPLICAS,
+    &CREATE_IN_ZONES,
     &RUN_SENTINEL,
     &FAIL_OVER,
     &RESTORE,
@@ -157,6 +162,21 @@ fn a_cluster_is_created_and_grows_and_shrinks() {
     site.run(&[3], shrink);
     wait_for_cluster(&mut site, 3);
     assert_eq!(count_keys(&mut site, 0, &cli), 30);
+    site.finish();
+}
+
+#[test]
+#[ignore = "long: needs network namespaces"]
+fn a_cluster_is_created_in_three_zones() {
+    // The nodes are listed zone by zone, so redis-cli puts one group into a single zone.
+    let mut site = ManualSite::new(6, &CREATE_IN_ZONES);
+    let [start, create] = CREATE_IN_ZONES;
+    configure_cluster(&site, 6);
+    for (zone, hosts) in [("a", [0, 1]), ("b", [2, 3]), ("c", [4, 5])] {
+        site.define("ZONE", zone);
+        site.run(&hosts, start);
+    }
+    site.run(&[0], create);
     site.finish();
 }
 
