@@ -36,7 +36,7 @@ thread_local! {
 #[inline]
 fn classify(layout: Layout) -> (Option<usize>, Layout) {
     let class = (layout.size() + STEP - SLACK - 1) / STEP;
-    match class < CLASSES && layout.align() <= STEP {
+    match class < CLASSES && layout.align() <= STEP && !super::uses_only_malloc() {
         true => (Some(class.max(1)), class_layout(class.max(1))),
         false => (None, layout),
     }
