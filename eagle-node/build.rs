@@ -5,6 +5,11 @@
 use std::env;
 
 fn main() {
+    // `cfg(sanitize)` is unstable.
+    println!("cargo::rustc-check-cfg=cfg(thread_sanitizer)");
+    if env::var("CARGO_CFG_SANITIZE").is_ok_and(|name| name == "thread") {
+        println!("cargo::rustc-cfg=thread_sanitizer");
+    }
     let flags = env::var("CFLAGS").unwrap_or_default();
     // A script can make `key - 1` overflow in `luaH_getnum`, whose bounds check needs it to wrap.
     let flags = format!("{flags} -fwrapv -Isrc/script -DLUA_USER_H=<string_hash.h>");

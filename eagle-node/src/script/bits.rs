@@ -21,16 +21,16 @@ pub(super) const FUNCTIONS: &[NativeFunction] = &[
 
 /// The low 32 bits of an argument. Adding 2^52 + 2^51 rounds it, and moves these bits to the end of
 /// the mantissa. Beyond 2^51 they are other bits, on which the hash functions of scripts depend.
-fn bits(args: LuaArgs, at: c_int) -> NativeResult<i32> {
+fn bits(args: LuaArgs<'_>, at: c_int) -> NativeResult<i32> {
     Ok((args.number(at)? + (3_u64 << 51) as f64).to_bits() as i32)
 }
 
-fn result(args: LuaArgs, bits: i32) -> NativeResult<c_int> {
+fn result(args: LuaArgs<'_>, bits: i32) -> NativeResult<c_int> {
     args.stack.push_number(bits.into());
     Ok(1)
 }
 
-fn fold(args: LuaArgs, combine: impl Fn(i32, i32) -> i32) -> NativeResult<c_int> {
+fn fold(args: LuaArgs<'_>, combine: impl Fn(i32, i32) -> i32) -> NativeResult<c_int> {
     let mut all = bits(args, 1)?;
     for at in (2..=args.count).rev() {
         all = combine(all, bits(args, at)?);
@@ -38,11 +38,11 @@ fn fold(args: LuaArgs, combine: impl Fn(i32, i32) -> i32) -> NativeResult<c_int>
     result(args, all)
 }
 
-fn shift(args: LuaArgs, shift: impl Fn(i32, u32) -> i32) -> NativeResult<c_int> {
+fn shift(args: LuaArgs<'_>, shift: impl Fn(i32, u32) -> i32) -> NativeResult<c_int> {
     result(args, shift(bits(args, 1)?, bits(args, 2)? as u32 & 31))
 }
 
-fn to_hex(args: LuaArgs) -> NativeResult<c_int> {
+fn to_hex(args: LuaArgs<'_>) -> NativeResult<c_int> {
     let (number, mut text) = (bits(args, 1)?, [0; 8]);
     let digits = if args.count < 2 { 8 } else { bits(args, 2)? };
     write!(&mut text[..], "{number:08x}").expect("32 bits have 8 digits");

@@ -36,7 +36,8 @@ use super::{
     stack::{
         LuaStack, StackIndex,
         calls::CallBridge,
-        state::{EngineState, Interpreter},
+        fiber::LocalFiber,
+        state::{EngineState, Interpreter, MainLuaThread},
     },
     values,
 };
@@ -122,12 +123,12 @@ enum ResumeInput {
 }
 
 /// The coroutine. It lives as long as its interpreter, and so do the functions created for it.
-type LuaFiber = Coroutine<ResumeInput, ScriptStep, ()>;
+type LuaFiber = LocalFiber<ResumeInput, ScriptStep>;
 
 /// The part of an interpreter that its coroutine owns.
 struct TaskRunner {
     lua: Lua,
-    stack: LuaStack,
+    thread: MainLuaThread,
     /// The functions of `prelude.lua`, the Lua code that builds the scripts' environment.
     set_calls: Function,
     load_library: Function,
@@ -136,7 +137,7 @@ struct TaskRunner {
     loaded: AHashMap<String, (Arc<FunctionLibrary>, RegistryKey)>,
 }
 
-/// A Lua interpreter.
+/// A Lua interpreter. Any thread may own it, but only its creator may run scripts in it or drop it.
 pub struct ScriptEngine {
     script_globals: Table,
     compiled: AHashMap<Arc<str>, RegistryKey>,
@@ -147,6 +148,10 @@ pub struct ScriptEngine {
     /// The last field, because the others refer to it until they are dropped.
     interpreter: Interpreter,
 }
+
+// SAFETY: it owns all references to its Lua state, and all clones of the `Rc`s in there. The fiber
+// asserts that it runs on its own thread.
+unsafe impl Send for ScriptEngine {}
 
 impl fmt::Debug for ScriptEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -165,7 +170,7 @@ impl Drop for ScriptEngine {
     fn drop(&mut self) {
         // A stack that is in use cannot be freed.
         self.stop("ERR the script was ended");
-        if !self.fiber.done() {
+        if !self.fiber.is_done() {
             self.fiber.resume(ResumeInput::Exit);
         }
     }
@@ -183,7 +188,9 @@ impl ScriptEngine {
 
     fn try_new(clock: fn() -> u64) -> mlua::Result<Self> {
         let interpreter = Interpreter::new(clock);
-        let (lua, stack) = (interpreter.lua(), interpreter.stack());
+        let thread = interpreter.main_thread();
+        // SAFETY: no script has started, and the engine drops the interpreter last.
+        let (lua, stack) = unsafe { (interpreter.lua(), thread.stack()) };
         let natives = natives::create(lua)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
         let (set_calls, load_library, script_globals, script_names): (_, _, _, Value) =
@@ -198,7 +205,7 @@ impl ScriptEngine {
         stack.push_text(b"ARGV");
         drop(natives);
         let loaded = AHashMap::new();
-        let runner = TaskRunner { lua: lua.clone(), stack, set_calls, load_library, loaded };
+        let runner = TaskRunner { lua: lua.clone(), thread, set_calls, load_library, loaded };
         let fiber_stack = DefaultStack::new(STACK_BYTES).map_err(Error::external)?;
         let fiber = Coroutine::with_stack(fiber_stack, move |yielder, first| {
             fiber_main(runner, yielder, first);
@@ -206,7 +213,7 @@ impl ScriptEngine {
         Ok(Self {
             script_globals,
             compiled: AHashMap::new(),
-            fiber,
+            fiber: LocalFiber::new(fiber),
             is_running: false,
             pending_start: None,
             interpreter,
@@ -215,6 +222,17 @@ impl ScriptEngine {
 
     fn state(&self) -> &EngineState {
         self.interpreter.state()
+    }
+
+    fn lua(&self) -> &Lua {
+        assert!(!self.is_running, "no script is suspended");
+        // SAFETY: as asserted. Its values are only stored in the fields before the interpreter.
+        unsafe { self.interpreter.lua() }
+    }
+
+    /// Whether this thread has created it.
+    pub(crate) fn is_on_own_thread(&self) -> bool {
+        self.fiber.is_on_own_thread()
     }
 
     /// The interpreter's memory, in bytes.
@@ -234,7 +252,7 @@ impl ScriptEngine {
     /// # Errors
     /// The compile error and its location.
     pub fn check_syntax(&self, source: &[u8]) -> Result<(), EngineError> {
-        compile(self.interpreter.lua(), self.state(), source, "@user_script").map(drop)
+        compile(self.lua(), self.state(), source, "@user_script").map(drop)
     }
 
     /// Prepares a script or function, which runs when the engine is resumed. The first `keys`
@@ -249,8 +267,10 @@ impl ScriptEngine {
         keys: usize,
     ) -> Result<(), EngineError> {
         assert!(!self.is_running && self.pending_start.is_none(), "one script at a time");
+        // SAFETY: no script is suspended, and mlua leaves the stack as it was.
+        let stack = &unsafe { self.interpreter.main_thread().stack() };
         // There is no memory limit yet, so nothing here raises a Lua error.
-        let (stack, arrays) = (self.interpreter.stack(), [args.first(keys), args.from(keys)]);
+        let arrays = [args.first(keys), args.from(keys)];
         stack.set_top(IDLE_TOP);
         match job {
             ScriptJob::Script { source, name } => {
@@ -274,21 +294,20 @@ impl ScriptEngine {
         if let Some(key) = self.compiled.get(name) {
             return Ok(key.id());
         }
-        let lua = self.interpreter.lua();
-        let function = compile(lua, self.state(), source, "@user_script")?;
+        let function = compile(self.lua(), self.state(), source, "@user_script")?;
         if self.compiled.len() >= COMPILED_MAX {
             self.compiled.clear();
-            lua.expire_registry_values();
+            self.lua().expire_registry_values();
         }
         let key = function
             .set_environment(self.script_globals.clone())
-            .and_then(|_| lua.create_registry_value(function))
+            .and_then(|_| self.lua().create_registry_value(function))
             .map_err(|error| EngineError::Interpreter(error.to_string()))?;
         Ok(self.compiled.entry(name.clone()).or_insert(key).id())
     }
 
     fn start(&mut self, task: LuaTask) -> Result<(), EngineError> {
-        if self.fiber.done() {
+        if self.fiber.is_done() {
             return Err(EngineError::OutOfMemory);
         }
         self.state().is_stopped.set(false);
@@ -304,9 +323,10 @@ impl ScriptEngine {
     /// # Panics
     /// If there is none.
     pub fn write_result(&mut self, reply: &mut Reply<'_>) -> ReplyErrors {
-        let stack = self.interpreter.stack();
-        let is_idle = !self.is_running && self.pending_start.is_none();
-        assert!(is_idle && stack.top() == IDLE_TOP + 1, "a script has returned");
+        assert!(!self.is_running && self.pending_start.is_none(), "the script has ended");
+        // SAFETY: no script is suspended.
+        let stack = &unsafe { self.interpreter.main_thread().stack() };
+        assert!(stack.top() == IDLE_TOP + 1, "a script has returned");
         let errors = reply::write(stack, self.state().is_resp3.get(), reply);
         stack.set_top(IDLE_TOP);
         errors
@@ -374,7 +394,7 @@ impl ScriptEngine {
         &mut self,
         source: &[u8],
     ) -> Result<Vec<LibraryFunction>, LibraryError> {
-        compile(self.interpreter.lua(), self.state(), source, "@user_function")
+        compile(self.lua(), self.state(), source, "@user_function")
             .map_err(LibraryError::Compile)?;
         self.start(LuaTask::Library(source.into())).map_err(LibraryError::Start)?;
         let until_ns = (self.state().clock)() + LOAD_MAX_NS;
@@ -390,7 +410,7 @@ impl ScriptEngine {
         };
         let message = match step {
             Some(ScriptStep::Done) => {
-                let functions = self.interpreter.lua().named_registry_value(TRANSFER);
+                let functions = self.lua().named_registry_value(TRANSFER);
                 match functions.and_then(|functions| registered_functions(&functions)) {
                     Ok(registered) => return Ok(registered),
                     Err(error) => format!("ERR {error}"),
@@ -404,7 +424,7 @@ impl ScriptEngine {
 }
 
 /// Pushes `KEYS` or `ARGV`.
-fn push_array(stack: LuaStack, items: Args<'_>) {
+fn push_array(stack: &LuaStack, items: Args<'_>) {
     stack.push_table(c_int::try_from(items.len()).unwrap_or(0), 0);
     for (index, item) in (1..).zip(items) {
         stack.push_text(item);
@@ -462,7 +482,8 @@ fn fiber_main(
     yielder: &Yielder<ResumeInput, ScriptStep>,
     first: ResumeInput,
 ) {
-    let (lua, stack) = (&runner.lua.clone(), runner.stack);
+    // SAFETY: the interpreter outlives the coroutine, and this stack only leads to the state.
+    let (lua, stack) = (&runner.lua.clone(), unsafe { runner.thread.stack() });
     let state = stack.engine();
     // `false`: the error is not counted in the stats yet.
     let stopped = |line: &'static str| errors::error_line(line.as_bytes().to_vec(), false);
@@ -519,10 +540,12 @@ fn fiber_main(
 impl TaskRunner {
     /// Runs one task to completion. A script or function leaves its result on the stack.
     fn run(&mut self, task: LuaTask) -> ScriptStep {
-        let stack = self.stack;
+        // SAFETY: the engine does not use the stack until the task has ended.
+        let stack = &unsafe { self.thread.stack() };
+        let state = stack.engine();
         let done = match task {
             LuaTask::Script => {
-                let done = self.call(0);
+                let done = self.call(stack, 0);
                 for name_at in ARRAY_NAMES_AT {
                     stack.push_copy(name_at);
                     stack.push_nil();
@@ -530,31 +553,32 @@ impl TaskRunner {
                 }
                 done
             }
-            LuaTask::Function(library, name) => self.functions_of(&library).and_then(|functions| {
-                stack.push_element(ffi::LUA_REGISTRYINDEX, functions);
-                // A library could register other functions each time that it is loaded.
-                for field in [name.as_bytes(), b"callback"] {
-                    if !stack.is_nil(-1) {
-                        stack.push_text(field);
-                        stack.look_up(-2);
-                        stack.replace(-2);
+            LuaTask::Function(library, name) => {
+                self.functions_of(state, &library).and_then(|functions| {
+                    stack.push_element(ffi::LUA_REGISTRYINDEX, functions);
+                    // A library could register other functions each time that it is loaded.
+                    for field in [name.as_bytes(), b"callback"] {
+                        if !stack.is_nil(-1) {
+                            stack.push_text(field);
+                            stack.look_up(-2);
+                            stack.replace(-2);
+                        }
                     }
-                }
-                stack.insert(-3);
-                self.call(2)
-            }),
-            LuaTask::Library(source) => self.load(&source).and_then(|functions| {
+                    stack.insert(-3);
+                    self.call(stack, 2)
+                })
+            }
+            LuaTask::Library(source) => self.load(state, &source).and_then(|functions| {
                 let stored = self.lua.set_named_registry_value(TRANSFER, functions);
                 stored.map_err(|error| self.failure(error))
             }),
         };
-        stack.engine().free_large_buffers();
+        state.free_large_buffers();
         done.err().unwrap_or(ScriptStep::Done)
     }
 
     /// Calls the function below its arguments, within the memory limit.
-    fn call(&self, args: c_int) -> Result<(), ScriptStep> {
-        let stack = self.stack;
+    fn call(&self, stack: &LuaStack, args: c_int) -> Result<(), ScriptStep> {
         let call = || stack.protected_call(args, 1, HANDLER_AT);
         if stack.engine().heap.with_limit(MEMORY_BYTES_MAX, call) {
             return Ok(());
@@ -567,13 +591,17 @@ impl TaskRunner {
     }
 
     /// The index of a library's function table in the registry. Loads this version if needed.
-    fn functions_of(&mut self, library: &Arc<FunctionLibrary>) -> Result<c_int, ScriptStep> {
+    fn functions_of(
+        &mut self,
+        state: &EngineState,
+        library: &Arc<FunctionLibrary>,
+    ) -> Result<c_int, ScriptStep> {
         if let Some((loaded, functions)) = self.loaded.get(&library.name)
             && Arc::ptr_eq(loaded, library)
         {
             return Ok(functions.id());
         }
-        let functions = self.lua.create_registry_value(self.load(&library.source)?);
+        let functions = self.lua.create_registry_value(self.load(state, &library.source)?);
         let functions = functions.map_err(|error| self.failure(error))?;
         let index = functions.id();
         self.loaded.insert(library.name.clone(), (library.clone(), functions));
@@ -581,8 +609,7 @@ impl TaskRunner {
     }
 
     /// Runs the source of a library, and returns its functions by name.
-    fn load(&self, source: &[u8]) -> Result<Table, ScriptStep> {
-        let state = self.stack.engine();
+    fn load(&self, state: &EngineState, source: &[u8]) -> Result<Table, ScriptStep> {
         let function = compile(&self.lua, state, source, "@user_function").map_err(Error::runtime);
         let call = || function.and_then(|function| self.load_library.call(function));
         match state.heap.with_limit(MEMORY_BYTES_MAX, call) {

@@ -38,7 +38,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(library)
 }
 
-fn pack(args: LuaArgs) -> NativeResult<c_int> {
+fn pack(args: LuaArgs<'_>) -> NativeResult<c_int> {
     let stack = args.stack;
     if args.count == 0 {
         return Err(args.bad_argument(0, "MessagePack pack needs input."));
@@ -52,7 +52,7 @@ fn pack(args: LuaArgs) -> NativeResult<c_int> {
 
 /// Returns the offset to continue at, or -1 at the end, and then up to `limit` values. If both the
 /// limit and the offset are 0, it is the same as `unpack`.
-fn unpack_some(args: LuaArgs, limit: i64, offset_at: StackIndex) -> NativeResult<c_int> {
+fn unpack_some(args: LuaArgs<'_>, limit: i64, offset_at: StackIndex) -> NativeResult<c_int> {
     let offset = if args.is_none(offset_at) { 0 } else { truncate(args.number(offset_at)?) };
     let bytes = args.text(1)?;
     // Redis' messages have the low 32 bits of the offset.
@@ -77,7 +77,7 @@ fn unpack_some(args: LuaArgs, limit: i64, offset_at: StackIndex) -> NativeResult
 }
 
 fn write(
-    stack: LuaStack,
+    stack: &LuaStack,
     at: StackIndex,
     depth: c_int,
     out: &mut OutputBuffer<'_>,
@@ -91,21 +91,21 @@ fn write(
             }
             None => write_with_marker(0xcb, &number.to_be_bytes(), out),
         },
-        StackValue::Text(text) => {
+        StackValue::Text => stack.with_text(at, |text| {
             match text.len() {
                 len @ 0..=31 => out.put(&[0xa0 | len as u8]),
                 len @ 32..=0xff => out.put(&[0xd9, len as u8]),
                 len => write_len(len, [0xda, 0xdb], out),
             }?;
             out.put(text)
-        }
+        }),
         StackValue::Table if depth < DEPTH_MAX => write_table(stack, at, depth + 1, out),
         _ => out.put(&[0xc0]),
     }
 }
 
 fn write_table(
-    stack: LuaStack,
+    stack: &LuaStack,
     table: StackIndex,
     depth: c_int,
     out: &mut OutputBuffer<'_>,
@@ -189,7 +189,7 @@ impl MsgpackReader<'_> {
     }
 
     /// Pushes up to `limit` values, and returns their number.
-    fn push_values(&mut self, stack: LuaStack, limit: usize) -> NativeResult<c_int> {
+    fn push_values(&mut self, stack: &LuaStack, limit: usize) -> NativeResult<c_int> {
         let mut count = 0;
         while !self.0.is_empty() && (count as usize) < limit {
             reserve(stack)?;
@@ -199,7 +199,7 @@ impl MsgpackReader<'_> {
         Ok(count)
     }
 
-    fn push_value(&mut self, stack: LuaStack, depth: usize) -> NativeResult<()> {
+    fn push_value(&mut self, stack: &LuaStack, depth: usize) -> NativeResult<()> {
         if depth > READ_DEPTH_MAX {
             return Err(NativeError::new("too deep"));
         }
@@ -228,7 +228,7 @@ impl MsgpackReader<'_> {
         Ok(())
     }
 
-    fn push_text(&mut self, stack: LuaStack, len: u64) -> NativeResult<()> {
+    fn push_text(&mut self, stack: &LuaStack, len: u64) -> NativeResult<()> {
         stack.push_text(self.take(len as usize)?);
         Ok(())
     }
@@ -236,7 +236,7 @@ impl MsgpackReader<'_> {
     /// The table grows as in Redis, since the order of `pairs` and the result of `#` depend on it.
     fn push_table(
         &mut self,
-        stack: LuaStack,
+        stack: &LuaStack,
         len: u64,
         is_list: bool,
         depth: usize,
@@ -258,7 +258,7 @@ impl MsgpackReader<'_> {
 }
 
 /// Makes room for a table, a key and a value.
-fn reserve(stack: LuaStack) -> NativeResult<()> {
+fn reserve(stack: &LuaStack) -> NativeResult<()> {
     const TOO_MANY: &str = "stack overflow (too many return values at once; use unpack_one or \
                             unpack_limit instead.)";
     if stack.reserve(3) { Ok(()) } else { Err(NativeError::new(TOO_MANY)) }

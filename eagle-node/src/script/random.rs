@@ -14,14 +14,14 @@ const STATE_MASK: u64 = (1 << 48) - 1;
 /// The 16 bits of the state below the seed.
 const SEED_SUFFIX: u64 = 0x330e;
 
-pub(super) fn seed(args: LuaArgs) -> NativeResult<c_int> {
+pub(super) fn seed(args: LuaArgs<'_>) -> NativeResult<c_int> {
     let seed = u64::from(args.integer(1)? as u32);
     args.stack.engine().random_state.set(Some(seed << 16 | SEED_SUFFIX));
     Ok(0)
 }
 
 /// Returns a fraction below 1, or an integer within inclusive bounds.
-pub(super) fn draw(args: LuaArgs) -> NativeResult<c_int> {
+pub(super) fn draw(args: LuaArgs<'_>) -> NativeResult<c_int> {
     let state = &args.stack.engine().random_state;
     let previous = state.get().unwrap_or_else(|| fastrand::u64(..));
     let next = previous.wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT) & STATE_MASK;

@@ -67,7 +67,7 @@ pub struct ReplyErrors {
 
 /// Writes the return value at the top of the stack, and may leave more values there. `is_resp3`:
 /// the script has selected RESP3.
-pub(super) fn write(stack: LuaStack, is_resp3: bool, reply: &mut Reply<'_>) -> ReplyErrors {
+pub(super) fn write(stack: &LuaStack, is_resp3: bool, reply: &mut Reply<'_>) -> ReplyErrors {
     let (root, start, errors) = (stack.top(), reply.out.len(), ReplyErrors::default());
     let mut writer =
         ReplyWriter { stack, root, is_resp3, reply, errors, remaining: UNMEASURED_BYTES };
@@ -81,20 +81,20 @@ pub(super) fn write(stack: LuaStack, is_resp3: bool, reply: &mut Reply<'_>) -> R
 
 /// The type of reply that a table represents.
 #[derive(Clone, Copy)]
-enum TableReply<'s> {
-    Error(&'s [u8]),
-    Status(&'s [u8]),
+enum TableReply {
+    Error(StackIndex),
+    Status(StackIndex),
     Double(f64),
     Map(StackIndex),
     Set(StackIndex),
-    BigNumber(&'s [u8]),
-    Verbatim { format: &'s [u8], text: &'s [u8] },
+    BigNumber(StackIndex),
+    Verbatim { format: StackIndex, text: StackIndex },
     Array(StackIndex),
 }
 
-impl<'s> TableReply<'s> {
+impl TableReply {
     /// Classifies a table, and may leave values on the stack. `None` if there is no room for them.
-    fn classify(stack: &'s LuaStack, table: StackIndex) -> Option<Self> {
+    fn classify(stack: &LuaStack, table: StackIndex) -> Option<Self> {
         use ReplyField as Field;
         stack.reserve(VALUES_PER_LEVEL).then_some(())?;
         for field in [
@@ -107,19 +107,18 @@ impl<'s> TableReply<'s> {
             Field::Set,
         ] {
             match (field, push_field(stack, table, field)) {
-                (Field::Error, StackValue::Text(line)) => return Some(Self::Error(line)),
-                (Field::Status, StackValue::Text(line)) => return Some(Self::Status(line)),
+                (Field::Error, StackValue::Text) => return Some(Self::Error(stack.top())),
+                (Field::Status, StackValue::Text) => return Some(Self::Status(stack.top())),
                 (Field::Double, StackValue::Number(number)) => return Some(Self::Double(number)),
                 (Field::Map, StackValue::Table) => return Some(Self::Map(stack.top())),
                 (Field::Set, StackValue::Table) => return Some(Self::Set(stack.top())),
-                (Field::BigNumber, StackValue::Text(text)) => return Some(Self::BigNumber(text)),
+                (Field::BigNumber, StackValue::Text) => return Some(Self::BigNumber(stack.top())),
                 (Field::Verbatim, StackValue::Table) => {
                     let parts = stack.top();
-                    if let StackValue::Text(text) = push_field(stack, parts, Field::VerbatimText)
-                        && let StackValue::Text(format) =
-                            push_field(stack, parts, Field::VerbatimFormat)
+                    if let StackValue::Text = push_field(stack, parts, Field::VerbatimText)
+                        && let StackValue::Text = push_field(stack, parts, Field::VerbatimFormat)
                     {
-                        return Some(Self::Verbatim { format, text });
+                        return Some(Self::Verbatim { text: parts + 1, format: parts + 2 });
                     }
                     stack.set_top(parts - 1);
                 }
@@ -130,12 +129,12 @@ impl<'s> TableReply<'s> {
     }
 
     /// Its size without its elements.
-    fn own_size(self) -> usize {
+    fn own_size(self, stack: &LuaStack) -> usize {
         match self {
             Self::Error(text)
             | Self::Status(text)
             | Self::BigNumber(text)
-            | Self::Verbatim { text, .. } => TABLE_BYTES + text.len(),
+            | Self::Verbatim { text, .. } => TABLE_BYTES + stack.len_of(text),
             _ => TABLE_BYTES,
         }
     }
@@ -144,7 +143,7 @@ impl<'s> TableReply<'s> {
     /// at its first nil.
     fn visit_elements(
         self,
-        stack: LuaStack,
+        stack: &LuaStack,
         mut visit: impl FnMut(StackIndex) -> Option<()>,
     ) -> Option<()> {
         let first_free = stack.top() + 1;
@@ -178,33 +177,33 @@ impl<'s> TableReply<'s> {
     }
 }
 
-fn push_field(stack: &LuaStack, table: StackIndex, field: ReplyField) -> StackValue<'_> {
+fn push_field(stack: &LuaStack, table: StackIndex, field: ReplyField) -> StackValue {
     stack.push_copy(field as StackIndex);
     stack.look_up(table);
     stack.get(-1)
 }
 
 /// The size of a value, excluding a table's contents.
-fn element_size(value: StackValue<'_>) -> usize {
+fn element_size(stack: &LuaStack, at: StackIndex, value: StackValue) -> usize {
     match value {
-        StackValue::Text(text) => ELEMENT_BYTES + text.len(),
+        StackValue::Text => ELEMENT_BYTES + stack.len_of(at),
         _ => ELEMENT_BYTES,
     }
 }
 
 /// Measures a reply. It visits each table once for each depth at which it occurs.
-struct ReplySizer {
-    stack: LuaStack,
+struct ReplySizer<'s> {
+    stack: &'s LuaStack,
     remaining: usize,
     sizes: AHashMap<(*const c_void, usize), usize>,
 }
 
-impl ReplySizer {
+impl ReplySizer<'_> {
     /// `None` as soon as the reply is too large.
     fn measure(&mut self, at: StackIndex, depth: usize) -> Option<()> {
         let stack = self.stack;
         let value = stack.get(at);
-        self.charge(element_size(value))?;
+        self.charge(element_size(stack, at, value))?;
         let StackValue::Table = value else { return Some(()) };
         if depth >= DEPTH_MAX {
             return self.charge(TABLE_BYTES);
@@ -214,8 +213,8 @@ impl ReplySizer {
             return self.charge(*size);
         }
         let (before, top) = (self.remaining, stack.top());
-        let reply = TableReply::classify(&stack, at)?;
-        self.charge(reply.own_size())?;
+        let reply = TableReply::classify(stack, at)?;
+        self.charge(reply.own_size(stack))?;
         reply.visit_elements(stack, |element| self.measure(element, depth + 1))?;
         stack.set_top(top);
         self.sizes.insert(key, before - self.remaining);
@@ -229,7 +228,7 @@ impl ReplySizer {
 }
 
 struct ReplyWriter<'w, 'r> {
-    stack: LuaStack,
+    stack: &'w LuaStack,
     root: StackIndex,
     is_resp3: bool,
     reply: &'w mut Reply<'r>,
@@ -253,9 +252,9 @@ impl ReplyWriter<'_, '_> {
     fn write(&mut self, at: StackIndex, depth: usize) -> Option<()> {
         let stack = self.stack;
         let value = stack.get(at);
-        self.charge(element_size(value))?;
+        self.charge(element_size(stack, at, value))?;
         match value {
-            StackValue::Text(text) => self.reply.bulk(text),
+            StackValue::Text => stack.with_text(at, |text| self.reply.bulk(text)),
             StackValue::Number(number) => self.reply.integer(truncate(number)),
             StackValue::Boolean(is_true) if self.is_resp3 => self.reply.boolean(is_true),
             StackValue::Boolean(true) => self.reply.integer(1),
@@ -270,25 +269,31 @@ impl ReplyWriter<'_, '_> {
 
     fn write_table(&mut self, table: StackIndex, depth: usize) -> Option<()> {
         let (stack, top) = (self.stack, self.stack.top());
-        let kind = TableReply::classify(&stack, table)?;
-        self.charge(kind.own_size())?;
+        let kind = TableReply::classify(stack, table)?;
+        self.charge(kind.own_size(stack))?;
         match kind {
             TableReply::Error(line) => {
-                push_field(&stack, table, ReplyField::IsCounted);
-                self.write_error(line, stack.is_true(-1));
+                push_field(stack, table, ReplyField::IsCounted);
+                stack.with_text(line, |line| self.write_error(line, stack.is_true(-1)));
             }
-            TableReply::Status(b"OK") => self.reply.ok(),
-            TableReply::Status(line) => self.reply.simple(&to_single_line(line)),
+            TableReply::Status(line) => stack.with_text(line, |line| match line {
+                b"OK" => self.reply.ok(),
+                _ => self.reply.simple(&to_single_line(line)),
+            }),
             TableReply::Double(number) => self.reply.double(number),
             TableReply::Map(map) => self.reply.map(stack.count_entries(map)),
             TableReply::Set(set) => self.reply.set(stack.count_entries(set)),
-            TableReply::BigNumber(digits) => self.reply.big_number(&to_single_line(digits)),
+            TableReply::BigNumber(digits) => {
+                self.reply.big_number(&stack.with_text(digits, to_single_line));
+            }
             TableReply::Verbatim { format, text } => {
                 // A format has three letters.
-                let format: String = (format.iter().chain(b"   ").take(3))
-                    .map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' })
-                    .collect();
-                self.reply.verbatim(&format, text);
+                let format: String = stack.with_text(format, |format| {
+                    (format.iter().chain(b"   ").take(3))
+                        .map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' })
+                        .collect()
+                });
+                stack.with_text(text, |text| self.reply.verbatim(&format, text));
             }
             TableReply::Array(_) => {
                 let mut len = 0;

@@ -31,7 +31,7 @@ pub(super) const FUNCTIONS: &[NativeFunction] = &[
 /// The maximum size of an integer. Only 8 of its bytes are significant.
 const INTEGER_BYTES_MAX: usize = 32;
 
-fn size(args: LuaArgs) -> NativeResult<c_int> {
+fn size(args: LuaArgs<'_>) -> NativeResult<c_int> {
     let end = lay_out(args, args.text(1)?, 0, |_, field| match field {
         StructField::Number(NumberField { len, .. }) | StructField::FixedText(len) => Ok(len),
         StructField::Filler => Ok(1),
@@ -42,7 +42,7 @@ fn size(args: LuaArgs) -> NativeResult<c_int> {
     Ok(1)
 }
 
-fn pack(args: LuaArgs, out: &mut OutputBuffer<'_>) -> NativeResult<()> {
+fn pack(args: LuaArgs<'_>, out: &mut OutputBuffer<'_>) -> NativeResult<()> {
     let mut at = 1;
     lay_out(args, args.text(1)?, 0, |offset, field| {
         out.put(&[0; INTEGER_BYTES_MAX][..offset - out.len()])?;
@@ -67,7 +67,7 @@ fn pack(args: LuaArgs, out: &mut OutputBuffer<'_>) -> NativeResult<()> {
     .map(drop)
 }
 
-fn unpack(args: LuaArgs) -> NativeResult<c_int> {
+fn unpack(args: LuaArgs<'_>) -> NativeResult<c_int> {
     let (stack, format, bytes) = (args.stack, args.text(1)?, args.text(2)?);
     let too_short = || args.bad_argument(2, "data string too short");
     let position = if args.is_none(3) { 1 } else { truncate(args.number(3)?) };
@@ -102,7 +102,7 @@ fn unpack(args: LuaArgs) -> NativeResult<c_int> {
 }
 
 /// Takes back the last result, as the length of a string.
-fn pop_len(args: LuaArgs) -> NativeResult<usize> {
+fn pop_len(args: LuaArgs<'_>) -> NativeResult<usize> {
     match args.stack.to_number(-1) {
         Some(len) if args.stack.top() > args.count => {
             args.stack.pop();
@@ -115,7 +115,7 @@ fn pop_len(args: LuaArgs) -> NativeResult<usize> {
 /// Places the fields of a format, from `offset` on, and returns where they end. `visit` gets each
 /// field with its offset, and returns its length, which may depend on the data.
 fn lay_out(
-    args: LuaArgs,
+    args: LuaArgs<'_>,
     mut format: &[u8],
     mut offset: usize,
     mut visit: impl FnMut(usize, StructField) -> NativeResult<usize>,
@@ -173,7 +173,7 @@ enum StructField {
 impl StructField {
     #[inline(always)]
     fn new(
-        args: LuaArgs,
+        args: LuaArgs<'_>,
         code: u8,
         count: Option<usize>,
         is_big_endian: bool,

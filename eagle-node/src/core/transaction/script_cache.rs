@@ -230,7 +230,7 @@ impl ScriptCache {
         self.names_by_source.clear();
         self.eval_lru.clear();
         (self.source_bytes, self.loaded_bytes) = (0, 0);
-        self.idle_engines.clear();
+        self.drop_idle_engines();
     }
 
     /// Installs the current libraries.
@@ -240,7 +240,13 @@ impl ScriptCache {
             .map(|library| (library.name.clone(), key_analysis::analyze_library(&library.source)))
             .collect();
         self.libraries = libraries;
-        self.idle_engines.clear();
+        self.drop_idle_engines();
+    }
+
+    /// Frees what the interpreters have compiled. A thread that holds this core gets here when it
+    /// adopts a cluster's flush. It must leave them, which only costs their memory.
+    fn drop_idle_engines(&mut self) {
+        self.idle_engines.retain(|engine| !engine.is_on_own_thread());
     }
 
     /// Compiles a script, and returns the compile error, if any.

@@ -27,7 +27,7 @@ const FUNCTIONS: &[NativeFunction] = &[
     (c"memory", |args| number(args, args.stack.engine().heap.used_bytes() as f64 / 1024.0)),
 ];
 
-fn number(args: LuaArgs, number: f64) -> NativeResult<std::ffi::c_int> {
+fn number(args: LuaArgs<'_>, number: f64) -> NativeResult<std::ffi::c_int> {
     args.stack.push_number(number);
     Ok(1)
 }

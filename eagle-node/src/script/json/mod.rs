@@ -9,10 +9,7 @@
 mod read;
 mod write;
 
-use std::{
-    ffi::{CStr, c_int},
-    ptr,
-};
+use std::ffi::{CStr, c_int};
 
 use mlua::{Lua, Table};
 
@@ -73,7 +70,7 @@ impl Default for CjsonSettings {
     }
 }
 
-/// The functions of a library. Their shared value points at its settings.
+/// The functions of a library.
 const FUNCTIONS: &[NativeFunction] = &[
     (c"encode", |args| {
         let settings = single_argument_settings(args)?;
@@ -117,38 +114,40 @@ const FUNCTIONS: &[NativeFunction] = &[
     (c"decode_array_with_array_mt", |args| {
         update(args, 1, |settings| update_flag(&mut settings.marks_arrays, args))
     }),
-    (c"new", |args| {
-        json_settings::push_default(args.stack);
-        replace_by_library(args.stack);
-        Ok(1)
-    }),
+    (c"new", new_library),
 ];
 
+fn new_library(args: LuaArgs<'_>) -> NativeResult<c_int> {
+    json_settings::push_library(args.stack, FUNCTIONS);
+    add_constants(args.stack);
+    Ok(1)
+}
+
 /// The settings for a function that takes exactly one argument.
-fn single_argument_settings(args: LuaArgs) -> NativeResult<CjsonSettings> {
+fn single_argument_settings(args: LuaArgs<'_>) -> NativeResult<CjsonSettings> {
     if args.count != 1 {
         return Err(args.bad_argument(1, "expected 1 argument"));
     }
-    Ok(json_settings::of(&args).get())
+    Ok(json_settings::of(args).get())
 }
 
 /// Runs a function that updates `count` settings from its arguments, and pushes their new values.
 fn update(
-    args: LuaArgs,
+    args: LuaArgs<'_>,
     count: c_int,
     change: impl FnOnce(&mut CjsonSettings) -> NativeResult<()>,
 ) -> NativeResult<c_int> {
     if args.count > count {
         return Err(args.bad_argument(count + 1, "found too many arguments"));
     }
-    let mut settings = json_settings::of(&args).get();
+    let mut settings = json_settings::of(args).get();
     let changed = change(&mut settings);
-    json_settings::of(&args).set(settings);
+    json_settings::of(args).set(settings);
     changed.map(|()| count)
 }
 
 /// Sets a boolean setting from the first argument, if present.
-fn update_flag(setting: &mut bool, args: LuaArgs) -> NativeResult<()> {
+fn update_flag(setting: &mut bool, args: LuaArgs<'_>) -> NativeResult<()> {
     *setting = match args.stack.get(1) {
         StackValue::Nil => *setting,
         StackValue::Boolean(is_on) => is_on,
@@ -168,7 +167,7 @@ fn update_flag(setting: &mut bool, args: LuaArgs) -> NativeResult<()> {
 /// Sets an integer setting, which must be within these bounds.
 fn update_integer(
     setting: &mut i32,
-    args: LuaArgs,
+    args: LuaArgs<'_>,
     at: StackIndex,
     (min, max): (i32, i32),
 ) -> NativeResult<()> {
@@ -185,10 +184,11 @@ fn update_integer(
     Ok(())
 }
 
-fn update_invalid_numbers(setting: &mut InvalidNumbers, args: LuaArgs) -> NativeResult<()> {
+fn update_invalid_numbers(setting: &mut InvalidNumbers, args: LuaArgs<'_>) -> NativeResult<()> {
     let is_null = match args.stack.get(1) {
         StackValue::Nil => *setting == InvalidNumbers::Null,
-        value => matches!(value, StackValue::Text(b"null")),
+        StackValue::Text => args.text(1)? == b"null",
+        _ => false,
     };
     if is_null {
         *setting = InvalidNumbers::Null;
@@ -204,15 +204,14 @@ fn update_invalid_numbers(setting: &mut InvalidNumbers, args: LuaArgs) -> Native
 /// Builds the library that has the engine's settings.
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     native::create_table(lua, |stack| {
-        json_settings::push_global(stack);
-        replace_by_library(stack);
+        native::push_library(stack, FUNCTIONS);
+        add_constants(stack);
     })
 }
 
-/// Replaces the settings at the top of the stack by a library that has them.
-fn replace_by_library(stack: LuaStack) {
-    native::replace_by_library(stack, FUNCTIONS);
-    stack.push_address(ptr::null_mut());
+/// Completes the library at the top of the stack.
+fn add_constants(stack: &LuaStack) {
+    stack.push_null();
     stack.set_field(-2, c"null");
     for (name, text) in [(c"_NAME", "cjson"), (c"_VERSION", "2.1.0")] {
         stack.push_text(text.as_bytes());

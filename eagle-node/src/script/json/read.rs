@@ -3,20 +3,18 @@
 //! Numbers are parsed as in C, so `0x10` and `inf` are accepted unless a setting forbids it.
 //! The next byte selects what to parse. Tokens are only named for error messages.
 
-use std::ptr;
-
 use super::{ARRAY_FLAG, CjsonSettings, DEPTH_MAX};
 use crate::script::stack::{
     LuaStack,
     native::{NativeError, NativeResult},
-    output::with_buffer,
+    output::{ScratchBuffer, with_buffer},
 };
 
 /// The most digits of an integer that is certain to be exact as a float.
 const EXACT_DIGITS_MAX: usize = 15;
 
 /// Decodes a JSON text, and pushes its value.
-pub(super) fn decode(stack: LuaStack, text: &[u8], settings: &CjsonSettings) -> NativeResult<()> {
+pub(super) fn decode(stack: &LuaStack, text: &[u8], settings: &CjsonSettings) -> NativeResult<()> {
     if text.len() > 1 && text[..2].contains(&0) {
         return Err(NativeError::new("JSON parser does not support UTF-16 or UTF-32"));
     }
@@ -33,12 +31,12 @@ fn syntax_error(expected: &str, found: &str, at: usize) -> NativeError {
 }
 
 struct CjsonReader<'t> {
-    stack: LuaStack,
+    stack: &'t LuaStack,
     text: &'t [u8],
     at: usize,
     settings: &'t CjsonSettings,
     /// The buffer for a string with escapes.
-    unescaped: &'t mut Vec<u8>,
+    unescaped: &'t ScratchBuffer,
 }
 
 impl CjsonReader<'_> {
@@ -141,7 +139,7 @@ impl CjsonReader<'_> {
                 return self.push_string();
             }
             _ if rest.starts_with(b"null") => {
-                self.stack.push_address(ptr::null_mut());
+                self.stack.push_null();
                 4
             }
             _ if rest.starts_with(b"true") => {
@@ -173,7 +171,7 @@ impl CjsonReader<'_> {
                 Some(b'"') if self.unescaped.is_empty() => self.stack.push_text(plain),
                 Some(b'"') => {
                     self.unescaped.extend_from_slice(plain);
-                    self.stack.push_text(self.unescaped);
+                    self.unescaped.push_onto(self.stack);
                 }
                 Some(b'\\') => {
                     self.unescaped.extend_from_slice(plain);
@@ -204,7 +202,7 @@ impl CjsonReader<'_> {
             }
             _ => return Err("invalid escape code"),
         };
-        self.unescaped.push(byte);
+        self.unescaped.extend_from_slice(&[byte]);
         self.at += 2;
         Ok(())
     }

@@ -81,7 +81,7 @@ fn serialise_error(type_name: &str, reason: &str) -> NativeError {
 
 /// Encodes a value that is nested in `depth` tables. It is at the top of the stack.
 pub(super) fn write(
-    stack: LuaStack,
+    stack: &LuaStack,
     at: StackIndex,
     settings: &CjsonSettings,
     depth: i32,
@@ -92,7 +92,7 @@ pub(super) fn write(
         StackValue::Boolean(true) => out.put(b"true"),
         StackValue::Boolean(false) => out.put(b"false"),
         StackValue::Number(number) => write_number(number, settings, out),
-        StackValue::Text(text) => write_text(text, out),
+        StackValue::Text => stack.with_text(at, |text| write_text(text, out)),
         StackValue::Table => {
             let depth = depth + 1;
             if depth > settings.write_depth_max.min(DEPTH_MAX) || !stack.reserve(3) {
@@ -148,12 +148,12 @@ fn write_text(mut text: &[u8], out: &mut OutputBuffer<'_>) -> NativeResult<()> {
 /// The length of the table at the top as an array. `None` if it is an object: it has other keys, is
 /// empty, or is sparse, and is not marked as an array.
 fn array_len(
-    stack: LuaStack,
+    stack: &LuaStack,
     table: StackIndex,
     settings: &CjsonSettings,
 ) -> NativeResult<Option<usize>> {
     if stack.has_meta_flag(table, ARRAY_FLAG) {
-        return Ok(Some(stack.table_len(table)));
+        return Ok(Some(stack.len_of(table)));
     }
     let (mut len, mut count) = (0, 0_usize);
     stack.push_nil();
@@ -183,7 +183,7 @@ fn array_len(
 }
 
 fn write_table(
-    stack: LuaStack,
+    stack: &LuaStack,
     table: StackIndex,
     settings: &CjsonSettings,
     depth: i32,
@@ -207,7 +207,7 @@ fn write_table(
             out.put(b",")?;
         }
         match stack.get(table + 1) {
-            StackValue::Text(text) => write_text(text, out)?,
+            StackValue::Text => stack.with_text(table + 1, |text| write_text(text, out))?,
             StackValue::Number(number) => {
                 out.put(b"\"")?;
                 write_number(number, settings, out)?;

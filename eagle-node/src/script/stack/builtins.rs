@@ -9,7 +9,7 @@ use std::ffi::c_int;
 
 use mlua::{Function, IntoLuaMulti, Lua, Table, Value, ffi, lua_State};
 
-use super::{LuaStack, StackIndex, StackValue, native, state::yield_if_due};
+use super::{LuaStack, StackIndex, StackValue, state::yield_if_due};
 use crate::script::errors::to_caught_value;
 
 /// Lua's matcher recurses at each quantifier of a pattern, without a limit of its own.
@@ -23,7 +23,9 @@ pub(in crate::script) fn install(lua: &Lua) -> mlua::Result<Table> {
     let (table, string, coroutine): (Table, Table, Table) =
         (base.get("table")?, base.get("string")?, base.get("coroutine")?);
     let replace = |library: &Table, name: &str, function: ffi::lua_CFunction, upvalue: &Value| {
-        library.set(name, closure(lua, function, (upvalue, library.get::<Function>(name)?))?)
+        let upvalues = (upvalue, library.get::<Function>(name)?);
+        // SAFETY: each function below gets its upvalue, and the function that it replaces.
+        library.set(name, unsafe { closure(lua, function, upvalues) }?)
     };
     let proxies = Value::Table(shared.clone());
     replace(&base, "next", next, &proxies)?;
@@ -47,7 +49,10 @@ pub(in crate::script) fn install(lua: &Lua) -> mlua::Result<Table> {
 }
 
 /// A C function with these upvalues.
-pub(in crate::script) fn closure(
+///
+/// # Safety
+/// They are those that the function expects.
+pub(super) unsafe fn closure(
     lua: &Lua,
     function: ffi::lua_CFunction,
     upvalues: impl IntoLuaMulti,
@@ -61,12 +66,10 @@ pub(in crate::script) fn closure(
 }
 
 /// If the first argument is a proxy, replaces it by its table. The first upvalue is `shared`.
-fn resolve_proxy(stack: LuaStack) -> bool {
-    // SAFETY: a C function has room for the metatable.
-    if unsafe { ffi::lua_getmetatable(stack.raw(), 1) } == 0 {
+fn resolve_proxy(stack: &LuaStack) -> bool {
+    if !stack.has_metatable(1) {
         return false;
     }
-    stack.pop();
     stack.push_copy(1);
     stack.look_up(ffi::lua_upvalueindex(1));
     let is_proxy = !stack.is_nil(-1);
@@ -87,7 +90,7 @@ unsafe fn call_original(state: *mut lua_State) -> c_int {
 
 unsafe extern "C-unwind" fn next(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, and the first argument is checked to be a table.
-    let stack = unsafe {
+    let stack = &unsafe {
         ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
         LuaStack::new(state)
     };
@@ -102,7 +105,7 @@ unsafe extern "C-unwind" fn next(state: *mut lua_State) -> c_int {
 
 unsafe extern "C-unwind" fn pairs(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with `next` as its upvalue.
-    let stack = unsafe {
+    let stack = &unsafe {
         ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
         LuaStack::new(state)
     };
@@ -115,7 +118,7 @@ unsafe extern "C-unwind" fn pairs(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn getmetatable(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
     unsafe {
-        let stack = LuaStack::new(state);
+        let stack = &LuaStack::new(state);
         if resolve_proxy(stack) {
             stack.push_nil();
             return 1;
@@ -128,7 +131,7 @@ unsafe extern "C-unwind" fn getmetatable(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn read_table(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
     unsafe {
-        resolve_proxy(LuaStack::new(state));
+        resolve_proxy(&LuaStack::new(state));
         call_original(state)
     }
 }
@@ -137,7 +140,7 @@ unsafe extern "C-unwind" fn read_table(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn write_table(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
     unsafe {
-        let stack = LuaStack::new(state);
+        let stack = &LuaStack::new(state);
         if resolve_proxy(stack) {
             stack.push_text(b"Attempt to modify a readonly table");
             stack.raise();
@@ -148,10 +151,10 @@ unsafe extern "C-unwind" fn write_table(state: *mut lua_State) -> c_int {
 
 /// A function whose second argument is a pattern. The first upvalue says whether it is `find`.
 unsafe extern "C-unwind" fn search(state: *mut lua_State) -> c_int {
-    // SAFETY: Lua calls it, with the upvalues from `install`.
+    // SAFETY: Lua calls it, with the upvalues from `install`. The pattern stays on the stack.
     unsafe {
-        let stack = LuaStack::new(state);
-        if let StackValue::Text(pattern) = stack.get(2)
+        let stack = &LuaStack::new(state);
+        if let Some(pattern) = stack.text(2)
             && pattern.len() > QUANTIFIERS_MAX
             && !(stack.is_true(ffi::lua_upvalueindex(1)) && stack.is_true(4))
             && pattern.iter().filter(|byte| b"?*+-".contains(byte)).nth(QUANTIFIERS_MAX).is_some()
@@ -164,11 +167,11 @@ unsafe extern "C-unwind" fn search(state: *mut lua_State) -> c_int {
 
 /// Converts the error at the top with the first upvalue, to the value that scripts see. A script
 /// that was stopped catches nothing.
-fn catch(stack: LuaStack) {
+fn catch(stack: &LuaStack) {
     // The hook cannot yield at Lua's limit of nested C calls, and raises an error instead. A script
     // that keeps catching that error yields here.
-    if let Err(error) = yield_if_due(stack) {
-        native::raise(stack, error);
+    if yield_if_due(stack).is_err() {
+        stack.raise();
     }
     stack.push_copy(ffi::lua_upvalueindex(1));
     stack.insert(-2);
@@ -180,7 +183,7 @@ fn catch(stack: LuaStack) {
 /// Calls the function at an index, and leaves a status there, before its results or its error.
 /// Lua's own `pcall` pushes the status last, when the stack may be full. A build with Lua's
 /// assertions aborts there.
-fn call_and_catch(stack: LuaStack, at: StackIndex) -> bool {
+fn call_and_catch(stack: &LuaStack, at: StackIndex) -> bool {
     stack.push_boolean(true);
     stack.insert(at);
     let is_ok = stack.protected_call(stack.top() - at - 1, ffi::LUA_MULTRET, 0);
@@ -195,7 +198,7 @@ fn call_and_catch(stack: LuaStack, at: StackIndex) -> bool {
 /// As in Redis, it returns the line of an error reply, and not its table.
 unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
-    let stack = unsafe {
+    let stack = &unsafe {
         ffi::luaL_checkany(state, 1);
         LuaStack::new(state)
     };
@@ -203,7 +206,7 @@ unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
         stack.push_text(b"err");
         stack.look_up(2);
         match stack.get(3) {
-            StackValue::Text(_) | StackValue::Number(_) => stack.replace(2),
+            StackValue::Text | StackValue::Number(_) => stack.replace(2),
             _ => stack.pop(),
         }
     }
@@ -214,7 +217,7 @@ unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
 /// where nothing can stop it. A handler that fails is called again with its own error.
 unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
-    let stack = unsafe {
+    let stack = &unsafe {
         ffi::luaL_checkany(state, 2);
         LuaStack::new(state)
     };
@@ -241,8 +244,9 @@ unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn resume(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalues from `install`.
     let (stack, results) = unsafe { (LuaStack::new(state), call_original(state)) };
+    stack.refresh_top();
     if !stack.is_true(-results) {
-        catch(stack);
+        catch(&stack);
     }
     results
 }

@@ -76,8 +76,9 @@ impl CallBridge<'_> {
         // when `self` goes away.
         let handle = lua.create_table_with_capacity(1, 0)?;
         handle.raw_set(1, mlua::LightUserData(ptr::from_ref(self).cast_mut().cast()))?;
-        let [call_function, pcall_function] =
-            fallbacks.map(|fallback| closure(lua, call, (&handle, fallback)));
+        // SAFETY: these are the upvalues of `call`.
+        let create = |fallback| unsafe { closure(lua, call, (&handle, fallback)) };
+        let [call_function, pcall_function] = fallbacks.map(create);
         let result = run(&call_function?, &pcall_function?);
         handle.raw_set(1, false).expect("the table has this slot");
         result
@@ -90,7 +91,7 @@ unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
     // The pointer is only in the table while its target is alive. Nothing changes the reply before
     // the next call, and no script runs while its bytes are read.
     unsafe {
-        let stack = LuaStack::new(state);
+        let stack = &LuaStack::new(state);
         stack.push_element(ffi::lua_upvalueindex(1), 1);
         let Some(bridge) = stack.userdata(-1).cast::<CallBridge<'_>>().as_ref() else {
             return 0;
@@ -114,17 +115,18 @@ unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
 }
 
 /// Appends the first `count` values on the stack to `args`. Lua allocates nothing meanwhile.
-fn collect_args(stack: LuaStack, count: c_int, mut args: OwnedArgs) -> CallArgs {
+fn collect_args(stack: &LuaStack, count: c_int, mut args: OwnedArgs) -> CallArgs {
     let mut bytes = 0;
     for at in 1..=count {
         match stack.get(at) {
-            StackValue::Text(text) => {
+            StackValue::Text => stack.with_text(at, |text| {
                 bytes += text.len();
                 if bytes > CALL_BYTES_MAX {
                     return Err("ERR The arguments of this redis lib call exceed 2 GiB");
                 }
                 args.push(text);
-            }
+                Ok(())
+            })?,
             StackValue::Number(number) => match exact_integer(number) {
                 // Redis formats larger integers as floats.
                 Some(integer) if integer.unsigned_abs() <= 1 << 62 => {
@@ -141,7 +143,7 @@ fn collect_args(stack: LuaStack, count: c_int, mut args: OwnedArgs) -> CallArgs 
 /// Pushes the RESP2 reply at the start of `bytes`, and returns the remaining bytes. `None` if it
 /// contains an error, in which case extra values may be left on the stack. Needs room for two
 /// values.
-fn push_reply(stack: LuaStack, bytes: &[u8]) -> Option<&[u8]> {
+fn push_reply<'b>(stack: &LuaStack, bytes: &'b [u8]) -> Option<&'b [u8]> {
     // Lines are a few bytes long, too short for `memchr`.
     let end = bytes.iter().position(|byte| *byte == b'\r')?;
     let (line, mut rest) = (bytes.get(1..end)?, bytes.get(end + 2..)?);

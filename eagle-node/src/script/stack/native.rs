@@ -14,7 +14,7 @@ use super::{LuaStack, StackIndex};
 use crate::script::values::truncate;
 
 /// The index of the value that all functions of a library share.
-pub(in crate::script) const LIBRARY_VALUE: StackIndex = ffi::lua_upvalueindex(2);
+pub(super) const LIBRARY_VALUE: StackIndex = ffi::lua_upvalueindex(2);
 /// The maximum arguments or results of a native function. Lua's stack cannot hold more.
 pub(in crate::script) const VALUES_MAX: c_int = 8000;
 
@@ -38,16 +38,16 @@ impl NativeError {
 pub(in crate::script) type NativeResult<T> = Result<T, NativeError>;
 
 /// A function's name and its body, which pushes its results and returns their number.
-pub(in crate::script) type NativeFunction = (&'static CStr, fn(LuaArgs) -> NativeResult<c_int>);
+pub(in crate::script) type NativeFunction = (&'static CStr, fn(LuaArgs<'_>) -> NativeResult<c_int>);
 
 /// The arguments of a call, indexed from 1.
 #[derive(Clone, Copy)]
-pub(in crate::script) struct LuaArgs {
-    pub(in crate::script) stack: LuaStack,
+pub(in crate::script) struct LuaArgs<'s> {
+    pub(in crate::script) stack: &'s LuaStack,
     pub(in crate::script) count: c_int,
 }
 
-impl LuaArgs {
+impl<'s> LuaArgs<'s> {
     /// Whether the argument is missing or nil.
     pub(in crate::script) fn is_none(self, at: StackIndex) -> bool {
         at > self.count || self.stack.is_nil(at)
@@ -81,8 +81,10 @@ impl LuaArgs {
     }
 
     #[inline]
-    pub(in crate::script) fn text(&self, at: StackIndex) -> NativeResult<&[u8]> {
-        let text = if at > self.count { None } else { self.stack.to_text(at) };
+    pub(in crate::script) fn text(self, at: StackIndex) -> NativeResult<&'s [u8]> {
+        let is_argument = (1..=self.stack.arguments).contains(&at);
+        // SAFETY: the arguments stay on the stack while it is borrowed.
+        let text = if is_argument { unsafe { self.stack.text(at) } } else { None };
         text.ok_or_else(|| self.type_error(at, "string"))
     }
 }
@@ -92,29 +94,33 @@ pub(in crate::script) fn library(
     lua: &Lua,
     functions: &'static [NativeFunction],
 ) -> mlua::Result<Table> {
-    create_table(lua, |stack| {
-        stack.push_nil();
-        replace_by_library(stack, functions);
-    })
+    create_table(lua, |stack| push_library(stack, functions))
+}
+
+/// Pushes a table of functions.
+pub(in crate::script) fn push_library(stack: &LuaStack, functions: &'static [NativeFunction]) {
+    stack.push_nil();
+    replace_by_library(stack, functions);
 }
 
 /// The table that `push` pushes.
 pub(in crate::script) fn create_table(
     lua: &Lua,
-    push: impl FnOnce(LuaStack),
+    push: impl FnOnce(&LuaStack),
 ) -> mlua::Result<Table> {
-    // SAFETY: the call is protected, and has room for 20 values.
-    unsafe { lua.exec_raw((), |state| push(LuaStack::new(state))) }
+    // SAFETY: the closure runs as a C function, and only interpreters create Lua states.
+    unsafe { lua.exec_raw((), |state| push(&LuaStack::new(state))) }
 }
 
 /// Replaces the top value by a table of functions that have it at [`LIBRARY_VALUE`].
-pub(in crate::script) fn replace_by_library(stack: LuaStack, functions: &'static [NativeFunction]) {
+pub(super) fn replace_by_library(stack: &LuaStack, functions: &'static [NativeFunction]) {
     stack.push_table(0, 0);
     for function in functions {
         stack.push_address(ptr::from_ref(function).cast_mut().cast());
         stack.push_copy(-3);
         // SAFETY: the two upvalues are on the stack.
-        unsafe { ffi::lua_pushcclosure(stack.raw(), call_native, 2) };
+        unsafe { ffi::lua_pushcclosure(stack.state, call_native, 2) };
+        stack.refresh_top();
         stack.set_field(-2, function.0);
     }
     stack.replace(-2);
@@ -122,36 +128,39 @@ pub(in crate::script) fn replace_by_library(stack: LuaStack, functions: &'static
 
 unsafe extern "C-unwind" fn call_native(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls it, with the upvalue that `replace_by_library` has given it.
-    let (stack, (_, body)) = unsafe {
+    let ((_, body), mut stack) = unsafe {
         let stack = LuaStack::new(state);
-        (stack, *stack.userdata(ffi::lua_upvalueindex(1)).cast::<NativeFunction>())
+        (*stack.userdata(ffi::lua_upvalueindex(1)).cast::<NativeFunction>(), stack)
     };
-    match body(LuaArgs { stack, count: stack.top() }) {
-        Ok(results) => results,
-        Err(error) => raise(stack, error),
+    stack.arguments = stack.top();
+    stack.borrowed.set(stack.arguments);
+    match body(LuaArgs { stack: &stack, count: stack.arguments }) {
+        Ok(results) => {
+            assert!((0..=stack.top()).contains(&results), "the results are on the Lua stack");
+            results
+        }
+        Err(error) => raise(&mut stack, error),
     }
 }
 
 /// Raises a native function's error.
 #[cold]
-pub(in crate::script) fn raise(stack: LuaStack, error: NativeError) -> ! {
-    // The engine takes the message, because this function cannot drop it. That also frees any large
-    // result under construction.
-    // SAFETY: the function that has used the buffer has returned.
-    let buffer = unsafe { stack.engine().buffer() };
-    match error {
-        NativeError::Message(message) => *buffer = message.into_bytes(),
-        NativeError::BadArgument(at, reason) => {
-            *buffer = reason.into_bytes();
-            buffer.push(0);
-            stack.set_top(0);
-            stack.raise_bad_argument(at, CStr::from_bytes_until_nul(buffer).unwrap_or_default())
-        }
-        NativeError::Raised => {
-            *buffer = Vec::new();
-            stack.raise()
-        }
-    }
+fn raise(stack: &mut LuaStack, error: NativeError) -> ! {
+    // The engine takes the message, because this function cannot drop it.
+    let (message, argument) = match error {
+        NativeError::Message(message) => (message, None),
+        NativeError::BadArgument(at, reason) => (reason + "\0", Some(at)),
+        NativeError::Raised => stack.raise(),
+    };
+    (stack.arguments, *stack.borrowed.get_mut()) = (0, 0);
     stack.set_top(0);
-    stack.raise_located(buffer)
+    stack.engine().scratch.set(message.into_bytes());
+    // SAFETY: Lua copies the message before it calls any function.
+    let message = unsafe { stack.engine().scratch.bytes() };
+    match argument {
+        Some(at) => {
+            stack.raise_bad_argument(at, CStr::from_bytes_until_nul(message).unwrap_or_default())
+        }
+        None => stack.raise_located(message),
+    }
 }

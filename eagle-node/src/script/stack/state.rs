@@ -2,7 +2,7 @@
 //! the engine. They find that data through the allocator's argument.
 
 use std::{
-    cell::{Cell, UnsafeCell},
+    cell::Cell,
     ffi::{CStr, c_int, c_void},
     rc::Rc,
 };
@@ -11,9 +11,10 @@ use mlua::{Lua, ffi, lua_State};
 
 use super::{
     LuaStack,
-    calls::{CallBuffers, RETAINED_BYTES_MAX},
+    calls::CallBuffers,
     heap::LuaHeap,
-    native::{self, NativeError, NativeResult},
+    native::{NativeError, NativeResult},
+    output::ScratchBuffer,
 };
 use crate::script::{engine::MEMORY_BYTES_MAX, json::CjsonSettings};
 
@@ -27,7 +28,7 @@ const HOOK_INSTRUCTIONS: c_int = 10_000;
 pub(in crate::script) struct EngineState {
     pub(in crate::script) heap: LuaHeap,
     pub(in crate::script) buffers: CallBuffers,
-    buffer: UnsafeCell<Vec<u8>>,
+    pub(super) scratch: ScratchBuffer,
     /// The script wants RESP3 replies.
     pub(in crate::script) is_resp3: Cell<bool>,
     /// The script must stop.
@@ -53,34 +54,14 @@ impl EngineState {
         (self.clock)() - self.created_ns
     }
 
-    /// A buffer for the running native function, which may own nothing that needs a drop. It is not
-    /// in a `RefCell`, because a Lua error would not release the borrow.
-    ///
-    /// # Safety
-    /// The reference is not used after the next call of this method, or of one that frees buffers.
-    #[expect(clippy::mut_from_ref, reason = "the caller guarantees exclusive access")]
-    pub(super) unsafe fn buffer(&self) -> &mut Vec<u8> {
-        // SAFETY: the caller uses no earlier reference any more.
-        unsafe { &mut *self.buffer.get() }
-    }
-
-    /// Frees that buffer if it is large, because the memory limit does not count it any more.
-    pub(in crate::script) fn free_large_buffer(&self) {
-        // SAFETY: the reference ends here.
-        let buffer = unsafe { self.buffer() };
-        if buffer.capacity() > RETAINED_BYTES_MAX {
-            *buffer = Vec::new();
-        }
-    }
-
-    /// The same for all buffers, at the end of a script.
+    /// Frees the large buffers at the end of a script.
     pub(in crate::script) fn free_large_buffers(&self) {
-        self.free_large_buffer();
+        self.scratch.free_if_large();
         self.buffers.reply.replace(self.buffers.take_reply());
     }
 }
 
-/// The owner of a Lua state. No mlua value or clone of [`Self::lua`] may outlive it.
+/// The owner of a Lua state.
 pub(in crate::script) struct Interpreter {
     main: *mut lua_State,
     state: Rc<EngineState>,
@@ -92,7 +73,7 @@ impl Interpreter {
         let state = Rc::new(EngineState {
             heap: LuaHeap::new(),
             buffers: CallBuffers::default(),
-            buffer: UnsafeCell::default(),
+            scratch: ScratchBuffer::default(),
             is_resp3: Cell::new(false),
             is_stopped: Cell::new(false),
             clock,
@@ -125,16 +106,34 @@ impl Interpreter {
         &self.state
     }
 
-    /// mlua's view of the state. Not for use while a script is suspended.
-    pub(in crate::script) fn lua(&self) -> &Lua {
+    /// mlua's view of the state.
+    ///
+    /// # Safety
+    /// No value or clone of it outlives `self`, and none is used while a script is suspended.
+    pub(in crate::script) unsafe fn lua(&self) -> &Lua {
         // SAFETY: the state is open while `self` is borrowed.
         unsafe { Lua::get_or_init_from_ptr(self.main) }
     }
 
-    /// The stack of the main thread.
-    pub(in crate::script) fn stack(&self) -> LuaStack {
-        // SAFETY: the engine reserves room on it, and drops all its users before `self`.
-        unsafe { LuaStack::new(self.main) }
+    pub(in crate::script) fn main_thread(&self) -> MainLuaThread {
+        MainLuaThread(self.main)
+    }
+}
+
+/// The Lua thread on which scripts start.
+#[derive(Clone, Copy)]
+pub(in crate::script) struct MainLuaThread(*mut lua_State);
+
+impl MainLuaThread {
+    /// Its stack outside of any function, so without upvalues.
+    ///
+    /// # Safety
+    /// While the result is used, the interpreter exists, no script is suspended, and nothing else
+    /// leaves the stack changed.
+    #[inline]
+    pub(in crate::script) unsafe fn stack(self) -> LuaStack {
+        // SAFETY: as the caller guarantees. The room of a new state counts from its bottom.
+        LuaStack { capacity: Cell::new(ffi::LUA_MINSTACK), ..unsafe { LuaStack::new(self.0) } }
     }
 }
 
@@ -159,8 +158,8 @@ unsafe extern "C" fn allocate(
 unsafe extern "C-unwind" fn count_hook(thread: *mut lua_State, _: *mut ffi::lua_Debug) {
     // SAFETY: Lua gives a hook as much room as a C function.
     let stack = unsafe { LuaStack::new(thread) };
-    if let Err(error) = yield_if_due(stack) {
-        native::raise(stack, error);
+    if yield_if_due(&stack).is_err() {
+        stack.raise();
     }
 }
 
@@ -168,8 +167,9 @@ unsafe extern "C-unwind" fn count_hook(thread: *mut lua_State, _: *mut ffi::lua_
 /// value.
 ///
 /// # Errors
-/// The script was killed meanwhile, or is at Lua's limit of nested C calls.
-pub(in crate::script) fn yield_if_due(stack: LuaStack) -> NativeResult<()> {
+/// The script was killed meanwhile, or is at Lua's limit of nested C calls. The error is at the
+/// top of the stack.
+pub(in crate::script) fn yield_if_due(stack: &LuaStack) -> NativeResult<()> {
     let state = stack.engine();
     if (state.clock)() < state.yield_at_ns.get() {
         return Ok(());

@@ -39,7 +39,7 @@ const TOP_LEVEL: [&str; 10] = [
     "tests",
 ];
 /// Where `unsafe` is allowed. A lint requires a SAFETY comment on each block.
-const UNSAFE_ALLOWED: [&str; 21] = [
+const UNSAFE_ALLOWED: [&str; 22] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
     "eagle-shard/src/offload/view.rs",
@@ -57,6 +57,7 @@ const UNSAFE_ALLOWED: [&str; 21] = [
     "eagle-node/src/server/preflight.rs",
     "eagle-node/src/server/watchdog.rs",
     "eagle-node/src/tool/doctor/storage.rs",
+    "eagle-node/src/script/engine.rs",
     "eagle-node/src/script/stack/",
     "eagle-node/src/shared/published.rs",
     "tests/src/sim/holding.rs",

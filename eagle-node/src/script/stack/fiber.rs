@@ -1,0 +1,81 @@
+//! A stackful coroutine that only runs on the thread that has created it.
+//!
+//! Other threads borrow and hold a core with its interpreters. They must not resume one, because a
+//! suspended function may have kept the address of a thread-local variable.
+
+use std::{
+    mem::ManuallyDrop,
+    thread::{self, ThreadId},
+};
+
+use corosensei::{Coroutine, CoroutineResult};
+
+thread_local! {
+    static THREAD: ThreadId = thread::current().id();
+}
+
+// ThreadSanitizer keeps a call stack and the targets of `longjmp` for each fiber.
+#[cfg(thread_sanitizer)]
+unsafe extern "C" {
+    safe fn __tsan_get_current_fiber() -> *mut ();
+    safe fn __tsan_create_fiber(flags: u32) -> *mut ();
+    fn __tsan_switch_to_fiber(fiber: *mut (), flags: u32);
+    fn __tsan_destroy_fiber(fiber: *mut ());
+}
+
+/// A coroutine and its thread.
+pub(in crate::script) struct LocalFiber<Input, Yield> {
+    /// Only its own thread drops it, because that unwinds its stack.
+    coroutine: ManuallyDrop<Coroutine<Input, Yield, ()>>,
+    thread: ThreadId,
+    #[cfg(thread_sanitizer)]
+    context: *mut (),
+}
+
+impl<Input, Yield> LocalFiber<Input, Yield> {
+    pub(in crate::script) fn new(coroutine: Coroutine<Input, Yield, ()>) -> Self {
+        Self {
+            coroutine: ManuallyDrop::new(coroutine),
+            thread: THREAD.with(|id| *id),
+            #[cfg(thread_sanitizer)]
+            context: __tsan_create_fiber(0),
+        }
+    }
+
+    pub(in crate::script) fn is_on_own_thread(&self) -> bool {
+        THREAD.with(|id| *id == self.thread)
+    }
+
+    pub(in crate::script) fn is_done(&self) -> bool {
+        self.coroutine.done()
+    }
+
+    #[inline]
+    pub(in crate::script) fn resume(&mut self, input: Input) -> CoroutineResult<Yield, ()> {
+        assert!(self.is_on_own_thread(), "an interpreter stays on its thread");
+        #[cfg(thread_sanitizer)]
+        // SAFETY: both contexts exist, and only this thread uses them.
+        unsafe {
+            let caller = __tsan_get_current_fiber();
+            __tsan_switch_to_fiber(self.context, 0);
+            let result = self.coroutine.resume(input);
+            __tsan_switch_to_fiber(caller, 0);
+            result
+        }
+        #[cfg(not(thread_sanitizer))]
+        self.coroutine.resume(input)
+    }
+}
+
+impl<Input, Yield> Drop for LocalFiber<Input, Yield> {
+    fn drop(&mut self) {
+        if self.is_done() || self.is_on_own_thread() {
+            // SAFETY: neither field is used again.
+            unsafe {
+                ManuallyDrop::drop(&mut self.coroutine);
+                #[cfg(thread_sanitizer)]
+                __tsan_destroy_fiber(self.context);
+            }
+        }
+    }
+}
