@@ -119,10 +119,8 @@ pub(super) struct CoreLoan<'a> {
 #[derive(Debug)]
 struct LoanPointer(NonNull<CoreLoan<'static>>);
 
-// SAFETY: a core is not `Send` because of its interpreters and its coordinator's functions. All
-// clones of their `Rc`s are inside the core, which one thread uses at a time. Interpreter stacks
-// only run on the owner's thread, as `Core::run_script` asserts.
-unsafe impl Send for LoanPointer {}
+// SAFETY: it is used like a `&mut CoreLoan`. The compiler checks the bound.
+unsafe impl Send for LoanPointer where CoreLoan<'static>: Send {}
 
 /// Reclaims a loan when it is dropped, so that a panic cannot leave a dangling pointer.
 struct OfferGuard<'a> {
@@ -172,12 +170,13 @@ impl CoreLender {
     /// Offers the core during `wait`: to holders, and to borrowers if it `is_open`. Then takes it
     /// back, and acquires the `wanted` cores. Returns false if it has got none of those.
     pub(super) fn lend(
-        &self,
+        &mut self,
         mut loan: CoreLoan<'_>,
         (is_open, wanted): (bool, CoreSet),
         heartbeat: &CoreHeartbeats,
         wait: impl FnOnce(),
     ) -> bool {
+        assert!(!self.is_closed, "a thread has its core's lock until it closes");
         let offer = &self.offers[self.id.index()];
         // SAFETY: this thread has the lock.
         unsafe { *offer.loan.get() = Some(LoanPointer(NonNull::from(&mut loan).cast())) };

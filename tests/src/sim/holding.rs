@@ -1,7 +1,11 @@
 //! Simulates holding: a core acquires other cores for its direct transactions. By its seed, a
 //! simulation never does so, or an attempt fails at random, as if the other core were in a turn.
 
-use std::{cell::RefCell, mem, ptr::NonNull, rc::Rc};
+use std::{
+    mem,
+    ptr::NonNull,
+    sync::{Arc, Mutex, MutexGuard},
+};
 
 use eagle_node::{
     core::{
@@ -18,7 +22,7 @@ use super::SimNode;
 
 /// Decides whether a core can be acquired. It has its own RNG, so that affects no other choice.
 #[derive(Clone)]
-pub(super) struct HoldModel(Rc<RefCell<HoldModelState>>);
+pub(super) struct HoldModel(Arc<Mutex<HoldModelState>>);
 
 struct HoldModelState {
     rng: fastrand::Rng,
@@ -37,12 +41,19 @@ struct HoldModelState {
     batches: Vec<StreamBatch>,
 }
 
+// SAFETY: `cores` is used like a `&mut [Core]`.
+unsafe impl Send for HoldModelState where Core: Send {}
+
 impl HoldModel {
+    fn state(&self) -> MutexGuard<'_, HoldModelState> {
+        self.0.try_lock().expect("one thread runs the simulation")
+    }
+
     /// Gives each core access to the others. With half of the seeds none uses it.
     pub(super) fn from_seed(seed: u64, cores: &mut [Core]) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x401D);
         let quarters = [0, 0, 0, 1, 3, 4][rng.usize(..6)];
-        let model = Self(Rc::new(RefCell::new(HoldModelState {
+        let model = Self(Arc::new(Mutex::new(HoldModelState {
             quarters,
             may_ship: fastrand::Rng::with_seed(seed ^ 0x5419).bool(),
             rng,
@@ -58,27 +69,27 @@ impl HoldModel {
 
     /// Makes every attempt to hold a core succeed, or lets no core try.
     pub(super) fn force(&self, holds: bool, may_ship: bool) {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.state();
         (state.quarters, state.may_ship) = (if holds { 4 } else { 0 }, may_ship);
     }
 
     /// Whether cores are held in this simulation.
     pub(super) fn is_on(&self) -> bool {
-        self.0.borrow().quarters > 0
+        self.state().quarters > 0
     }
 }
 
 impl CoreAccess for HoldModel {
     fn reachable(&self) -> CoreSet {
-        CoreSet::first(if self.0.borrow().cores.is_some() { CoreSet::CORES_MAX } else { 0 })
+        CoreSet::first(if self.state().cores.is_some() { CoreSet::CORES_MAX } else { 0 })
     }
 
     fn may_ship(&self) -> bool {
-        self.0.borrow().may_ship
+        self.state().may_ship
     }
 
     fn try_acquire(&mut self, id: CoreId) -> bool {
-        let state = &mut *self.0.borrow_mut();
+        let state = &mut *self.state();
         assert!(!state.acquired.contains(id), "a core is acquired once");
         // The runtime posts a core's messages before the next hold.
         let is_acquired =
@@ -90,7 +101,7 @@ impl CoreAccess for HoldModel {
     }
 
     fn acquired(&mut self, id: CoreId) -> Option<(&mut Core, &mut CoreActions)> {
-        let state = &mut *self.0.borrow_mut();
+        let state = &mut *self.state();
         assert!(state.acquired.contains(id) && id.index() < state.actions.len());
         let (cores, actions) = (state.cores?, state.actions.as_mut_ptr());
         // SAFETY: both vectors have an element for each core. Between `begin_holding` and
@@ -107,11 +118,11 @@ impl CoreAccess for HoldModel {
     }
 
     fn propagate(&mut self, batch: StreamBatch) {
-        self.0.borrow_mut().batches.push(batch);
+        self.state().batches.push(batch);
     }
 
     fn release(&mut self, id: CoreId, needs_own_thread: bool) {
-        let state = &mut *self.0.borrow_mut();
+        let state = &mut *self.state();
         state.woken.extend(needs_own_thread.then_some(id.index()));
         assert!(state.acquired.contains(id), "only an acquired core is released");
         state.acquired = state.acquired.without(id);
@@ -124,7 +135,7 @@ impl CoreAccess for HoldModel {
 impl SimNode {
     /// Makes cores hold others, or lock keys, whatever the seed has chosen. They ship nothing.
     pub fn set_holding(&mut self, is_on: bool) {
-        let mut state = self.holding.0.borrow_mut();
+        let mut state = self.holding.state();
         (state.quarters, state.may_ship) = (if is_on { state.quarters.max(2) } else { 0 }, false);
     }
 
@@ -141,8 +152,8 @@ impl SimNode {
 
     /// The same, but the thread stalls for so many turns before it posts its own core's messages.
     pub fn deliver_and_stall(&mut self, at: (usize, ConnId), bytes: &[u8], turns: u64) {
-        let (core, quarters) = (self.core_of(at), self.holding.0.borrow().quarters);
-        self.holding.0.borrow_mut().quarters = if quarters > 0 { 4 } else { 0 };
+        let (core, quarters) = (self.core_of(at), self.holding.state().quarters);
+        self.holding.state().quarters = if quarters > 0 { 4 } else { 0 };
         self.begin_holding(core);
         self.deliver(at, bytes);
         let now = self.now();
@@ -152,7 +163,7 @@ impl SimNode {
         self.run_until(turns, |_| false);
         self.actions = actions;
         self.execute_actions(core);
-        self.holding.0.borrow_mut().quarters = quarters;
+        self.holding.state().quarters = quarters;
     }
 
     /// Starts a core's turn, with the cores that its sessions wait for.
@@ -165,7 +176,7 @@ impl SimNode {
         } else if wanted.is_empty() {
             return;
         }
-        let (now, mut state) = (self.now(), self.holding.0.borrow_mut());
+        let (now, mut state) = (self.now(), self.holding.state());
         (state.cores, state.acquired) = (NonNull::new(self.cores.as_mut_ptr()), wanted);
         drop(state);
         if !wanted.is_empty() {
@@ -175,7 +186,7 @@ impl SimNode {
 
     /// After a core's turn: executes the actions of the cores that it has held.
     pub(super) fn end_holding(&mut self) {
-        let mut state = self.holding.0.borrow_mut();
+        let mut state = self.holding.state();
         if state.cores.take().is_none() {
             return;
         }

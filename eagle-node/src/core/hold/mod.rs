@@ -60,7 +60,7 @@ use crate::{
 };
 
 /// How a core's thread acquires and releases other cores.
-pub trait CoreAccess {
+pub trait CoreAccess: Send {
     /// The cores that may be held, including this one.
     fn reachable(&self) -> CoreSet;
 

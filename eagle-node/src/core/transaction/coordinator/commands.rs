@@ -132,7 +132,7 @@ async fn split(steps: &mut CommandSteps<'_, '_>, merge: ReplyMerge) -> StepsOutc
 async fn random_fields(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
     let RequestContext { meta, args, reply_bytes_max, .. } = *steps.context;
     let mut sampler = RandomSampler::default();
-    locked.exchange.is_sliced.set(true);
+    locked.exchange().is_sliced = true;
     loop {
         steps.send_to(steps.keys[0].0, meta.spec, sampler.next_slice_args(args).as_args(), &[]);
         let slice = &steps.responses().await[0];
@@ -160,7 +160,7 @@ fn copy_target(RequestContext { meta, args, .. }: &RequestContext<'_>) -> (DbId,
 async fn copy_within_shard(steps: &mut CommandSteps<'_, '_>, locked: &StepContext) -> StepsOutcome {
     let (args, (db, replace)) = (steps.context.args, copy_target(steps.context));
     let (target, mut cursor) = (db.0.to_string(), b"0".to_vec());
-    locked.exchange.is_sliced.set(true);
+    locked.exchange().is_sliced = true;
     loop {
         let rest: [&[u8]; 5] = [&args[1], &args[2], target.as_bytes(), flag(replace), &cursor];
         match reply_bulk(steps.call(0, &data::COPY, &rest).await) {
@@ -193,7 +193,7 @@ pub(super) async fn rename(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
         };
         next = ExportedValue::next_slice(value);
         if let (Some(_), StepTransport::Messages(locked)) = (next, &steps.transport) {
-            locked.exchange.is_sliced.set(true);
+            locked.exchange().is_sliced = true;
         }
         let rest = [&args[2], flag(replace), value, flag(is_copy), &args[1]];
         let imported = reply_integer(steps.call(1, &data::IMPORT, &rest).await);

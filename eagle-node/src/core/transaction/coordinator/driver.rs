@@ -7,14 +7,12 @@
 //! If a shard responds with an error, that becomes the reply, and the function is dropped.
 
 use std::{
-    cell::{Cell, OnceCell, RefCell},
     collections::BTreeSet,
     fmt,
     future::{Future, pending, poll_fn},
     mem,
     pin::{Pin, pin},
-    rc::Rc,
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     task::{Context, Poll, Waker},
 };
 
@@ -83,19 +81,26 @@ pub(super) struct StepContext {
     /// Whether it may fetch values of any size.
     pub has_fetch_overdraft: bool,
     pub slice_limits: SliceLimits,
-    pub exchange: StepExchange,
+    /// Never contended. It is a lock because the core passes between threads.
+    pub exchange: Mutex<StepExchange>,
+    /// The views that go with all further requests.
+    pub views: OnceLock<Arc<SourceViews>>,
+}
+
+impl StepContext {
+    pub(super) fn exchange(&self) -> MutexGuard<'_, StepExchange> {
+        self.exchange.lock().expect("a panic ends the process")
+    }
 }
 
 /// The requests and responses that pass between the function and the coordinator.
 #[derive(Debug, Default)]
 pub(super) struct StepExchange {
-    requests: RefCell<Vec<StepRequest>>,
-    responses: RefCell<Vec<Vec<u8>>>,
+    requests: Vec<StepRequest>,
+    responses: Vec<Vec<u8>>,
     /// Each step is a slice of a long operation on one shard. The next starts in a later event loop
     /// turn, so that the cores serve other clients in between.
-    pub is_sliced: Cell<bool>,
-    /// The views that go with all further requests.
-    pub views: OnceCell<Arc<SourceViews>>,
+    pub is_sliced: bool,
 }
 
 /// How steps reach their shards.
@@ -152,7 +157,7 @@ impl<'h> CommandSteps<'_, 'h> {
                 held.call(to, &mut step, hashes, &[], response_buffer(self.buffers, self.sent));
             }
             StepTransport::Messages(locked) => {
-                locked.exchange.requests.borrow_mut().push((to, step.meta, args.into()));
+                locked.exchange().requests.push((to, step.meta, args.into()));
             }
         }
         self.sent += 1;
@@ -228,10 +233,10 @@ impl<'h> CommandSteps<'_, 'h> {
                     pending::<()>().await;
                 }
             }
-            StepTransport::Messages(StepContext { exchange, .. }) => {
-                let is_answered = || exchange.requests.borrow().is_empty();
+            StepTransport::Messages(locked) => {
+                let is_answered = || locked.exchange().requests.is_empty();
                 poll_fn(|_| if is_answered() { Poll::Ready(()) } else { Poll::Pending }).await;
-                self.buffers.responses = exchange.responses.take();
+                self.buffers.responses = mem::take(&mut locked.exchange().responses);
             }
         }
         &mut self.buffers.responses[..mem::take(&mut self.sent)]
@@ -303,8 +308,8 @@ pub(super) fn run_directly(
 
 /// A command whose function has started.
 pub(super) struct RunningCommand {
-    pub context: Rc<StepContext>,
-    future: Pin<Box<dyn Future<Output = StepsOutcome>>>,
+    pub context: Arc<StepContext>,
+    future: Pin<Box<dyn Future<Output = StepsOutcome> + Send>>,
 }
 
 impl fmt::Debug for RunningCommand {
@@ -316,8 +321,8 @@ impl fmt::Debug for RunningCommand {
 impl RunningCommand {
     /// Creates the future, without polling it.
     pub(super) fn new(context: StepContext) -> Self {
-        let context = Rc::new(context);
-        let locked = Rc::clone(&context);
+        let context = Arc::new(context);
+        let locked = Arc::clone(&context);
         let future = Box::pin(async move {
             let StepContext { meta, reply_bytes_max, now, ref args, ref keys, .. } = *locked;
             // No key expires between its steps.
@@ -333,7 +338,7 @@ impl RunningCommand {
 
     /// Whether other clients are served before it continues.
     pub(super) fn is_between_slices(&self) -> bool {
-        self.context.exchange.is_sliced.get()
+        self.context.exchange().is_sliced
     }
 
     /// Polls the function. Returns its result, or the requests whose responses it awaits.
@@ -341,16 +346,16 @@ impl RunningCommand {
         &mut self,
         responses: Vec<Vec<u8>>,
     ) -> Result<StepsOutcome, Vec<StepRequest>> {
-        self.context.exchange.responses.replace(responses);
+        self.context.exchange().responses = responses;
         match self.future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(end) => Ok(end),
-            Poll::Pending => Err(self.context.exchange.requests.take()),
+            Poll::Pending => Err(mem::take(&mut self.context.exchange().requests)),
         }
     }
 
     /// Drops the function, which has finished or is abandoned, and returns its arguments.
     pub(super) fn into_args(self) -> OwnedArgs {
         drop(self.future);
-        Rc::into_inner(self.context).expect("only its function shares it").args
+        Arc::into_inner(self.context).expect("only its function shares it").args
     }
 }

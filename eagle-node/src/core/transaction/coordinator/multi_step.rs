@@ -266,7 +266,8 @@ impl Core {
             links: is_linked.then(|| multi_step.links.clone()),
             has_fetch_overdraft: multi_step.fetch_overdraft.is_some(),
             slice_limits: self.engine.shard.slice_limits,
-            exchange: StepExchange::default(),
+            exchange: StepExchange::default().into(),
+            views: std::sync::OnceLock::new(),
         }));
         self.poll_multi_step(index, state, now);
     }
@@ -368,8 +369,8 @@ impl Core {
             let context = meta.with_args(args, now);
             let request_id = RequestId::FanOut { fan_out: index, part: part as u32 };
             self.send_request(*to, request_id, conn, RequestKind::RunLocked, &context);
-            let exchange = multi_step.running.as_ref().map(|running| &running.context.exchange);
-            if let Some(views) = exchange.and_then(|exchange| exchange.views.get()) {
+            let running = multi_step.running.as_ref();
+            if let Some(views) = running.and_then(|running| running.context.views.get()) {
                 let sent = self.peers.links[to.index()].outbox.growing().requests.last_mut();
                 sent.expect("it was just added").views = Some(Arc::clone(views));
             }

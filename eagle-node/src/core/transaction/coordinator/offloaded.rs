@@ -41,8 +41,8 @@ pub(super) async fn run_if_long(
     } else if !locked.has_fetch_overdraft {
         return Some(StepsOutcome::NeedsOverdraft);
     }
-    locked.exchange.is_sliced.set(true);
-    locked.exchange.views.get_or_init(Arc::default);
+    locked.exchange().is_sliced = true;
+    locked.views.get_or_init(Arc::default);
     for core in &locked.shards {
         let keys = meta.spec.key_indices(args).zip(steps.keys);
         let read = keys.filter(|(at, key)| key.0 == *core && meta.spec.reads_value(args, *at));
