@@ -4,12 +4,16 @@
 
 use std::{
     ffi::{CStr, c_int, c_void},
-    fmt, mem,
+    fmt,
+    fs::File,
+    mem,
     panic::PanicHookInfo,
     process,
 };
 
 use eagle_shard::call::RunningCommand;
+use memchr::memmem;
+use memmap2::Mmap;
 use smallvec::SmallVec;
 
 use super::{
@@ -72,6 +76,13 @@ pub(super) fn write(cause: CrashCause<'_>) {
         log.line(format_args!("The stack has overflowed."));
     }
     log.line(format_args!("Stack:{}", CodeAddresses(&frames)));
+    if let CrashCause::Panic(panic) = cause
+        && let Some(message) = panic.payload().downcast_ref::<String>()
+    {
+        let kept = constant_prefix(message);
+        let rest = if kept == message { "" } else { " [omitted, because it may contain data]" };
+        log.line(format_args!("Message: {kept}{rest}"));
+    }
     for (number, address) in frames.iter().enumerate() {
         backtrace::resolve(*address, |symbol| {
             match (symbol.name(), symbol.filename().zip(symbol.lineno())) {
@@ -86,6 +97,17 @@ pub(super) fn write(cause: CrashCause<'_>) {
     log.line(format_args!("End of the crash report. Please include all of it in a bug report."));
 }
 
+/// The part of a formatted message that is a text of the program itself, and so no client's data:
+/// all of it, or what precedes a colon. `expect` appends a colon and the error to its argument.
+fn constant_prefix(message: &str) -> &str {
+    // SAFETY: the kernel lets nobody write to a running program.
+    let program = File::open("/proc/self/exe").and_then(|file| unsafe { Mmap::map(&file) });
+    let Ok(program) = program else { return "" };
+    let ends = message.match_indices(": ").map(|(end, _)| end).chain([message.len()]);
+    let is_constant = |prefix: &&str| memmem::find(&program, prefix.as_bytes()).is_some();
+    ends.map(|end| &message[..end]).take_while(is_constant).last().unwrap_or_default()
+}
+
 impl fmt::Display for CrashCause<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
@@ -94,10 +116,9 @@ impl fmt::Display for CrashCause<'_> {
                 if let Some(location) = panic.location() {
                     write!(f, " at {location}")?;
                 }
-                // Only a literal is safe: `expect`, `assert_eq!` and string slicing format data.
                 match panic.payload().downcast_ref::<&'static str>() {
                     Some(literal) => write!(f, ": {literal}"),
-                    None => f.write_str(". The message is omitted, because it may contain data."),
+                    None => Ok(()),
                 }
             }
             Self::Fault { signal, name, address } => {

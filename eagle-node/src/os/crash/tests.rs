@@ -76,6 +76,22 @@ fn simultaneous_panics_make_one_report() {
 }
 
 #[test]
+fn the_message_of_an_expected_option_is_reported() {
+    let report = report_of(libc::SIGABRT, || black_box(None).expect("a rule: it has a value"));
+    assert!(report.contains("Message: a rule: it has a value\n"), "{report}");
+}
+
+#[test]
+fn the_message_of_an_expected_result_is_reported_without_the_error() {
+    let report = report_of(libc::SIGABRT, || {
+        black_box(Err::<(), _>("hush".to_uppercase())).expect("the key is valid");
+    });
+    let (report, _) = report.split_once("End of the crash report").unwrap();
+    assert!(report.contains("Message: the key is valid [omitted"), "{report}");
+    assert!(!report.contains("HUSH"), "{report}");
+}
+
+#[test]
 fn a_crash_of_the_reporting_thread_ends_the_process() {
     // It does not wait for its own report.
     let report = report_of(libc::SIGABRT, || {
