@@ -7,7 +7,7 @@
 
 pub(crate) mod block_cache;
 
-use std::sync::{LazyLock, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use crate::shared::SharedState;
 
@@ -33,17 +33,6 @@ static USUAL_RETAINED_BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new
 /// The current trim threshold; 0 if the environment sets it.
 #[cfg(target_env = "gnu")]
 static TRIM_THRESHOLD: std::sync::atomic::AtomicI32 = std::sync::atomic::AtomicI32::new(0);
-
-/// Whether each allocation goes to `malloc` with its exact size, so that a memory checker sees its
-/// bounds and its lifetime. `EAGLE_ONLY_MALLOC` selects that in a build with debug assertions.
-#[inline]
-pub(crate) fn uses_only_malloc() -> bool {
-    static IS_SET: LazyLock<bool> = LazyLock::new(|| {
-        // SAFETY: the first allocation precedes all other threads. `std::env` would allocate.
-        !unsafe { libc::getenv(c"EAGLE_ONLY_MALLOC".as_ptr()) }.is_null()
-    });
-    cfg!(debug_assertions) && *IS_SET
-}
 
 /// Makes heaps retain the memory of large buffers, unless the environment sets the thresholds.
 /// `memory` is the number of bytes that the server may use.

@@ -9,6 +9,7 @@ use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::Cell,
     ptr,
+    sync::LazyLock,
 };
 
 /// The distance between size classes, and the alignment of their blocks.
@@ -32,11 +33,22 @@ thread_local! {
     };
 }
 
+/// Whether each allocation goes to `malloc` with its exact size, so that a memory checker sees its
+/// bounds and its lifetime. `EAGLE_ONLY_MALLOC` selects that in a build with debug assertions.
+#[inline]
+pub(crate) fn uses_only_malloc() -> bool {
+    static IS_SET: LazyLock<bool> = LazyLock::new(|| {
+        // SAFETY: the first allocation precedes all other threads. `std::env` would allocate.
+        !unsafe { libc::getenv(c"EAGLE_ONLY_MALLOC".as_ptr()) }.is_null()
+    });
+    cfg!(debug_assertions) && *IS_SET
+}
+
 /// The class of a small block, and the layout with which the system allocates any block.
 #[inline]
 fn classify(layout: Layout) -> (Option<usize>, Layout) {
     let class = (layout.size() + STEP - SLACK - 1) / STEP;
-    match class < CLASSES && layout.align() <= STEP && !super::uses_only_malloc() {
+    match class < CLASSES && layout.align() <= STEP && !uses_only_malloc() {
         true => (Some(class.max(1)), class_layout(class.max(1))),
         false => (None, layout),
     }

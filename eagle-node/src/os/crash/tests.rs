@@ -83,6 +83,7 @@ fn the_message_of_an_expected_option_is_reported() {
 
 #[test]
 fn the_message_of_an_expected_result_is_reported_without_the_error() {
+    // A debug build prints the whole message after the report.
     let report = report_of(libc::SIGABRT, || {
         black_box(Err::<(), _>("hush".to_uppercase())).expect("the key is valid");
     });

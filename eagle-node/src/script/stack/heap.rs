@@ -19,7 +19,7 @@ use std::{
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
-use crate::os::allocator;
+use crate::os::allocator::block_cache::uses_only_malloc;
 
 /// The address space of the arena. Only the used part takes memory. It holds the garbage of a
 /// collection cycle with about a megabyte of compiled scripts.
@@ -62,7 +62,7 @@ impl LuaHeap {
     /// An empty heap without a limit. If there is no address space for an arena, it has none.
     pub(in crate::script) fn new() -> Self {
         let arena = MmapOptions::new().len(ARENA_BYTES).map_anon().ok().map(MmapRaw::from);
-        let arena = arena.filter(|_| !allocator::uses_only_malloc());
+        let arena = arena.filter(|_| !uses_only_malloc());
         // A huge page would multiply the size of an interpreter. Some kernels have none.
         let _ = arena.as_ref().map(|arena| arena.advise(Advice::NoHugePage));
         Self {

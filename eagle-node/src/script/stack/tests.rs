@@ -47,6 +47,7 @@ fn indexes_and_types_are_checked() {
 
 #[test]
 fn pushes_without_a_reservation_and_nested_buffers_are_harmless() {
+    // The stack grows, and the inner user frees the bytes of the outer one.
     let panic = panic_of(|stack| {
         (0..1000).for_each(|_| stack.push_copy(2));
         with_buffer(stack, |outer| {

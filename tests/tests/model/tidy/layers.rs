@@ -19,6 +19,7 @@ const NODE_LAYERS: Layers = Layers {
     levels: &[
         &["origin", "spares"],
         &["scheduling"],
+        &["os::allocator::block_cache"],
         &["script"],
         &["table"],
         &["acl"],
