@@ -48,7 +48,7 @@ impl Log {
     }
 
     /// Adds an extent, if the file has space for its header.
-    fn add_extent(&mut self) -> Option<ExtentId> {
+    pub(super) fn add_extent(&mut self) -> Option<ExtentId> {
         let start = self.backing_bytes();
         let has_space = self
             .file

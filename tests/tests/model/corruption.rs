@@ -197,6 +197,18 @@ impl PersistedShard {
         fixture
     }
 
+    fn take_checkpoint(&mut self) -> Vec<u8> {
+        self.shard.request_checkpoint();
+        let mut bytes = Vec::new();
+        while !self.shard.is_checkpoint_complete() {
+            self.shard.run_background(NOW, WorkBudget { records: 500, is_idle: false });
+            bytes.extend(self.shard.take_checkpoint_bytes());
+        }
+        bytes.extend(self.shard.take_checkpoint_bytes());
+        self.commit();
+        bytes
+    }
+
     /// Checks that every visible value is in the history.
     fn check_values(&mut self, history: &ValueHistory) -> usize {
         let mut count = 0;
@@ -442,14 +454,7 @@ fn checkpoint_corruption_is_always_detected() {
         let mut rng = Rng::with_seed(seed);
         let mut fixture = PersistedShard::fill(&mut rng, 1500, random_command);
         let before = digest(&fixture.shard);
-        fixture.shard.request_checkpoint();
-        let mut bytes = Vec::new();
-        while !fixture.shard.is_checkpoint_complete() {
-            fixture.shard.run_background(NOW, WorkBudget { records: 500, is_idle: false });
-            bytes.extend(fixture.shard.take_checkpoint_bytes());
-        }
-        bytes.extend(fixture.shard.take_checkpoint_bytes());
-        fixture.commit();
+        let bytes = fixture.take_checkpoint();
         let pool_id = config().pool_id;
         let whole = MappedCheckpoint::from_bytes(&bytes, pool_id).expect("a whole checkpoint");
         let opened = PersistedShard::open_with(fixture.file.clone(), Some(&whole), false)
@@ -491,6 +496,49 @@ fn multiple_corruptions_never_invent_values() {
             accept_corruption(file, &fixture.history, &mut outcomes);
         }
         eprintln!("EAGLE_SEED={seed}: {outcomes:?}");
+    }
+}
+
+/// Destroys most of an extent, or the end of the file. Returns whether a header is lost too.
+fn destroy_extent(rng: &mut Rng, file: &mut Vec<u8>, kind: usize) -> bool {
+    let extents = (file.len() - SUPERBLOCKS) / EXTENT;
+    let [start, other] = [(); 2].map(|()| SUPERBLOCKS + rng.usize(1..extents) * EXTENT);
+    let kept = SECTOR_BYTES * rng.usize(1..40);
+    match kind {
+        0 => file[start..start + EXTENT].fill(0),
+        1 => file.truncate(start),
+        2 => file[start + kept..start + EXTENT].fill(0),
+        3 => rng.fill(&mut file[start + kept..start + EXTENT]),
+        // A misdirected write.
+        _ => file.copy_within(other + kept..other + EXTENT, start + kept),
+    }
+    kind < 2
+}
+
+#[test]
+fn the_loss_of_an_extent_never_invents_values() {
+    // No valid record follows the damage. A checkpoint knows of each extent that is gone.
+    for seed in first_seeds(2, 300..310) {
+        let mut rng = Rng::with_seed(seed);
+        let mut fixture = PersistedShard::fill(&mut rng, 1500, random_command);
+        let checkpoint = MappedCheckpoint::from_bytes(&fixture.take_checkpoint(), config().pool_id);
+        let (before, mut outcomes) = (digest(&fixture.shard), CorruptionStats::default());
+        for attempt in 0..20 {
+            eprintln!("EAGLE_SEED={seed} trial {attempt}");
+            let mut file = fixture.file.clone();
+            if destroy_extent(&mut rng, &mut file, attempt % 5) {
+                let open =
+                    |accepts| PersistedShard::open_with(file.clone(), checkpoint.as_ref(), accepts);
+                match open(false) {
+                    Ok(opened) => assert_eq!(digest(&opened.shard), before, "an undetected loss"),
+                    Err(ReplayError::Damaged(_)) => outcomes.reported += 1,
+                    Err(error) => panic!("expected a corruption report: {error}"),
+                }
+                open(true).expect("the loss is accepted").check_values(&fixture.history);
+            }
+            accept_corruption(file, &fixture.history, &mut outcomes);
+        }
+        assert!(outcomes.reported > 0 && outcomes.values > 0, "EAGLE_SEED={seed}: {outcomes:?}");
     }
 }
 

@@ -360,7 +360,7 @@ impl Log {
             if headers.headerless.iter().any(is_later_use) {
                 continue;
             }
-            if (index as usize) < self.extents.len() && !lost.contains(&id) {
+            if !lost.contains(&id) {
                 scan.headerless.push(HeaderlessExtent {
                     id,
                     sequence: None,
@@ -421,6 +421,12 @@ impl Log {
     /// Gives a headerless extent an invalid header that marks it as used, so that its leftovers are
     /// not found again. Its sequence may be handed out again.
     pub(in crate::log) fn invalidate_if_free(&mut self, id: ExtentId) {
+        // The file was cut short. Without this header, each start would report the loss again.
+        while id.index() >= self.extents.len() {
+            if self.add_extent().is_none() {
+                return;
+            }
+        }
         if self.extents.get(id).state == ExtentState::Free {
             let sequence = self.extents.next_sequence() - 1;
             self.write_invalid_header(id, sequence);
