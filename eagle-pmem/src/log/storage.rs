@@ -36,11 +36,6 @@ impl Log {
         self.file.as_ref()
     }
 
-    /// The pool's file, for writing its superblock.
-    pub fn file_mut(&mut self) -> Option<&mut PoolFile> {
-        self.file.as_mut()
-    }
-
     /// Whether a commit is complete when [`Log::commit`] returns, so that nothing needs to be
     /// written.
     pub fn commits_synchronously(&self) -> bool {

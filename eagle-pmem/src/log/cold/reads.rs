@@ -244,11 +244,6 @@ impl Log {
         }
     }
 
-    /// Whether extents are being loaded.
-    pub fn is_loading_extents(&self) -> bool {
-        self.cold.reads.borrow().loads > 0
-    }
-
     /// Whether [`Log::fetch_ahead`] may queue more reads.
     pub fn can_fetch_ahead(&self) -> bool {
         let reads = self.cold.reads.borrow();
