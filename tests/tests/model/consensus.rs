@@ -397,3 +397,49 @@ fn a_split_vote_is_resolved_without_another_timeout() {
     let leader = members.filter(|member| member.is_leader()).map(|member| member.term());
     assert_eq!(leader.collect::<Vec<_>>(), [term + 2]);
 }
+
+/// Removes a random node in one of four ways under faults, until it has joined again.
+fn remove_and_rejoin(sim: &mut SimCluster, nodes: usize, way: u64) -> Result<(), String> {
+    let node = sim.rng.usize(..nodes);
+    let (other, id) = ((node + sim.rng.usize(1..nodes)) % nodes, sim.id(node));
+    let cluster = sim.control_plane(other).map(ControlPlane::cluster_id);
+    sim.has_faults = true;
+    match way {
+        0 | 1 => sim.propose(node, 2, ClusterChange::Reset { is_hard: way == 1 })?,
+        2 => {
+            sim.propose(other, 2, ClusterChange::Propose(TopologyEntry::NodeForget { node: id }))?
+        }
+        // For so long that it loses its vote.
+        _ => sim.stop(node, 250),
+    }
+    for tick in 0..RECOVERY_TICKS {
+        sim.has_faults = tick < 100;
+        sim.step()?;
+        if sim.has_faults && sim.rng.u8(..10) == 0 {
+            choose_an_epoch(sim, nodes)?;
+        }
+        if tick >= 200 && tick.is_multiple_of(40) {
+            if has_converged(sim, nodes)
+                && sim.control_plane(0).map(ControlPlane::cluster_id) == cluster
+            {
+                return Ok(());
+            }
+            sim.meet(node, 1, other)?;
+        }
+    }
+    Err(format!("node {node} does not return:{}", describe_cluster(sim, nodes)))
+}
+
+#[test]
+fn nodes_leave_and_return_under_faults() {
+    // Any node is reset, forgotten, or down for long. No entry is lost, no term has two leaders,
+    // and the cluster ends with each node once, and with all its voters.
+    for seed in first_seeds(8, 0..40) {
+        let nodes = [4, 3, 6, 5][seed as usize % 4];
+        let mut sim = formed_cluster(seed, nodes);
+        for way in 0..4 {
+            remove_and_rejoin(&mut sim, nodes, way)
+                .unwrap_or_else(|reason| panic!("EAGLE_SEED={seed}, way {way}: {reason}"));
+        }
+    }
+}

@@ -1,5 +1,7 @@
-//! Tests the state machine of a replica's link with scripted events: which requests it sends to the
-//! cores, and when it acknowledges, saves its position and reconnects.
+//! Tests the state machine of a replica's link with scripted and random events: which requests it
+//! sends to the cores, and when it acknowledges, saves its position and reconnects.
+
+use std::collections::VecDeque;
 
 use eagle_node::{
     replication::replica::{
@@ -12,7 +14,8 @@ use eagle_node::{
 };
 use eagle_pmem::SlotMap;
 use eagle_resp::RespValue;
-use eagle_tests::{cluster::text, raw_client::encode};
+use eagle_tests::{cluster::text, raw_client::encode, seeds};
+use fastrand::Rng;
 
 /// A link at offset 100 of the stream "one", on a node with two cores.
 struct ScriptedLink {
@@ -141,4 +144,122 @@ fn a_divergence_leads_to_a_full_sync_after_a_growing_delay() {
     assert_eq!(link.connect(None), "psync ? -1");
     assert_eq!(link.handle(LinkEvent::SyncReply("+FULLRESYNC two 500")), "load 500");
     assert_eq!(link.handle(LinkEvent::Disconnected), "back off 2000");
+}
+
+/// The stream of [`RandomLink`] repeats this, from offset 100 on.
+const WRITE: &[u8] = b"*2\r\n$4\r\nINCR\r\n$1\r\nb\r\n";
+
+/// A link with its primary and its cores.
+struct RandomLink {
+    link: ScriptedLink,
+    rng: Rng,
+    /// The offset up to which the primary has sent, while it is connected.
+    sent: Option<u64>,
+    /// The offset that the data corresponds to, if any.
+    data: Option<u64>,
+    /// The stream bytes of each batch in flight.
+    batches: VecDeque<u64>,
+    has_saved_position: bool,
+}
+
+impl RandomLink {
+    fn handle(&mut self, event: LinkEvent<'_>) {
+        self.link.machine.handle(event, self.link.now_ms).expect("a valid event");
+    }
+
+    fn disconnect(&mut self) {
+        self.sent = None;
+        self.handle(LinkEvent::Disconnected);
+    }
+
+    fn step(&mut self) {
+        match (self.rng.u8(..40), self.sent) {
+            (0, Some(_)) => self.disconnect(),
+            (1, Some(_)) if !self.batches.is_empty() => {
+                (self.data, self.batches) = (None, VecDeque::new());
+                self.handle(LinkEvent::Diverged);
+                self.disconnect();
+            }
+            (2, _) => self.link.now_ms += 60_000,
+            (3..20, Some(sent)) => {
+                let stream = WRITE.iter().cycle().skip((sent - 100) as usize % WRITE.len());
+                let bytes: Vec<u8> = stream.take(self.rng.usize(1..70)).copied().collect();
+                self.sent = Some(sent + bytes.len() as u64);
+                self.handle(LinkEvent::Received(&bytes));
+            }
+            (20..32, _) if !self.batches.is_empty() => {
+                self.data = self.data.zip(self.batches.pop_front()).map(|(at, len)| at + len);
+                self.handle(LinkEvent::BatchApplied);
+            }
+            _ => self.link.now_ms += self.rng.u64(..2000),
+        }
+        if self.link.machine.poll(self.link.now_ms).is_err() {
+            self.disconnect();
+        }
+        while let Some(action) = self.link.machine.next_action() {
+            self.perform(action);
+        }
+    }
+
+    fn perform(&mut self, action: LinkAction) {
+        match action {
+            LinkAction::Connect => {
+                let primary = PrimaryHandshake {
+                    previous_id: None,
+                    promotion_offset: None,
+                    timeout_ms: 60_000,
+                };
+                self.handle(LinkEvent::Connected(primary));
+            }
+            LinkAction::RequestSync(_, first) => {
+                assert_eq!(u64::try_from(first - 1).ok(), self.data, "it resumes after its data");
+                self.sent = self.data.filter(|_| self.rng.u8(..4) > 0);
+                let reply = if self.sent.is_some() { "+CONTINUE" } else { "+FULLRESYNC two 100" };
+                self.handle(LinkEvent::SyncReply(reply));
+            }
+            // It may fail before or after it has deleted the data.
+            LinkAction::LoadFullSync(_) if self.rng.u8(..4) == 0 => self.disconnect(),
+            LinkAction::LoadFullSync(end) => {
+                self.handle(LinkEvent::ReplacingData);
+                self.data = self.rng.bool().then_some(end);
+                self.sent = self.data;
+                if self.data.is_none() {
+                    return self.disconnect();
+                }
+                self.handle(LinkEvent::FullSyncLoaded);
+                self.handle(LinkEvent::CaughtUp);
+            }
+            LinkAction::Apply(batch) => {
+                assert!(self.data.is_some(), "no write follows a divergence");
+                let writes = batch.requests().filter(|request| *request == WRITE).count();
+                self.batches.push_back((writes * WRITE.len()) as u64);
+            }
+            LinkAction::Acknowledge { applied } => assert_eq!(Some(applied), self.data),
+            LinkAction::SavePosition(saved) => self.has_saved_position = saved.is_some(),
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn a_link_resumes_and_acknowledges_at_the_offset_of_its_data() {
+    // Connections break and time out within a request, commands fail, and so do full syncs.
+    for seed in seeds(0..20) {
+        println!("EAGLE_SEED={seed}");
+        let mut random = RandomLink {
+            link: ScriptedLink::connected(),
+            rng: Rng::with_seed(seed),
+            sent: Some(100),
+            data: Some(100),
+            batches: VecDeque::new(),
+            has_saved_position: true,
+        };
+        let mut steps_with_writes = 0;
+        for _ in 0..2000 {
+            random.step();
+            assert!(random.data.is_some() || !random.has_saved_position, "a stale position");
+            steps_with_writes += usize::from(random.data > Some(100));
+        }
+        assert!(steps_with_writes > 100, "{steps_with_writes}");
+    }
 }
