@@ -93,7 +93,8 @@ run_part() (
       # Otherwise cargo installs what it has built from another commit.
       rm -rf "$CARGO_TARGET_DIR"/cargo-install/release/.fingerprint/eagle-*
       cd "$work"
-      LIBS=-U_GNU_SOURCE cargo install --locked --git "file://$top" --rev "${id%%-*}" \
+      LIBS=-U_GNU_SOURCE RUSTFLAGS=-Cforce-unwind-tables=yes \
+        cargo install --locked --git "file://$top" --rev "${id%%-*}" \
         --root "$work" --target-dir "$CARGO_TARGET_DIR/cargo-install" eagle-node
       check_serves bin/eagle-node
       ;;

@@ -11,8 +11,6 @@ WORKDIR /src
 COPY . .
 # The version that the server reports. The default is that of Cargo.toml.
 ARG VERSION=
-# A crash report needs unwind tables, which Rust before 1.92 omits with `panic = "abort"`.
-ENV RUSTFLAGS=-Cforce-unwind-tables=yes
 RUN env ${VERSION:+EAGLE_VERSION=$VERSION} cargo build --release --locked --package eagle-node \
   && cp target/release/eagle-node /usr/local/bin/ \
   && bash deploy/notices.sh /usr/local/share/doc/eagledb \

@@ -143,6 +143,8 @@ fn test_passes(tree: &Path, planted: &str, test: &DetectingTest, is_long: bool) 
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut cargo = Command::new(env!("CARGO"));
     cargo.current_dir(tree).args(["test", "--quiet"]).args(test.target.split(' '));
+    // The scripts of the copy are not executable.
+    cargo.env("CARGO_BUILD_RUSTC_WRAPPER", "");
     cargo.env("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("deploy/test-rustc.sh"));
     if test.target.ends_with("--lib") {
         // Optimizing a crate takes far longer than one of its unit tests.
