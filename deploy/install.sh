@@ -94,6 +94,16 @@ need_cargo() {
     fail "cargo is missing: install Rust 1.90 or newer (https://rustup.rs says how) and start this script again"
 }
 
+# copy_compiled_dependencies FROM TO: what cargo has built of others' crates, in a profile's folder.
+copy_compiled_dependencies() {
+  local part
+  for part in .fingerprint build deps; do
+    mkdir -p "$2/$part"
+    find "$1/$part" -mindepth 1 -maxdepth 1 ! -name 'eagle*' ! -name 'libeagle*' \
+      -exec cp -a --reflink=auto -t "$2/$part" {} +
+  done
+}
+
 # Builds $CARGO_TARGET_DIR/release/eagle-node.
 build_server() {
   install_packages "${build_packages[@]}"

@@ -28,7 +28,7 @@ case "${1-}" in -h | --help) show_usage ;; esac
 command -v micromamba >/dev/null 2>&1 ||
   fail "Redis 8, Valkey and Helm come from conda-forge: put micromamba on the PATH"
 install_packages redis-server redis-tools procps curl strace groff-base libseccomp2 patchelf \
-  systemd zsh fish openssl
+  systemd zsh fish openssl valgrind
 [[ $(redis-server --version) = *' v=7.0.'* ]] ||
   fail "the tests need Redis 7.0, as in Debian 12, as the first redis-server on the PATH"
 command -v chromium >/dev/null 2>&1 || install_packages chromium
@@ -91,7 +91,7 @@ found EAGLE_PROMETHEUS "$CARGO_TARGET_DIR/prometheus/unpacked/usr/bin"
 found EAGLE_CHROMIUM "$(command -v chromium)"
 [ "${1-}" = --long ] || exit 0
 
-install_packages iproute2 nftables btrfs-progs xfsprogs valgrind
+install_packages iproute2 nftables btrfs-progs xfsprogs
 install_packages golang-go golang-gopkg-redis.v5-dev golang-github-gomodule-redigo-dev
 install_packages ruby ruby-redis ruby-sidekiq
 found EAGLE_GOPATH /usr/share/gocode

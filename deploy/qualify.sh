@@ -17,7 +17,7 @@ cd "$top"
 
 # Parts are small, because a fix repeats a whole part.
 parts=(source tests-{1..12} epoll-{1..6} pmem-{1..6} planted-{1..6} upgrade
-  group-faults-{1..4} cluster-faults-{1..4}
+  group-faults-{1..4} cluster-faults-{1..4} address thread
   regressions package tarball cargo-install image chart arm64-{server,unit})
 planted='test(/^planted::/)'
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
@@ -80,7 +80,7 @@ run_part() (
       cargo run --release --locked --package eagle-bench -- regressions --eagledb "$server" \
         --previous "$previous" --json "$results/regressions.json"
       ;;
-    package) long --steps=package ;;
+    package | address | thread) long --steps="$1" ;;
     tarball)
       build_server
       tar -xf "$(deploy/package.sh --only tarball --binary "$server")" -C "$work"

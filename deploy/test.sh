@@ -7,14 +7,14 @@
 # --all adds format, lints, documentation, the tests with other programs, the slow tests, epoll,
 # emulated persistent memory and all seeds of the simulators. It needs cargo-nextest and micromamba.
 # --long also adds more seeds and rounds, the tests that need root or a virtual machine, the Debian
-# package and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds by ten.
+# package, sanitizers and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds.
 #
 # With a FILTER, it only builds and runs the tests whose names contain it. After the build, a step
 # that fails does not stop the others; the exit code is 1 if any failed.
 #
-# deploy/qualify.sh divides a run with --steps=source,epoll,pmem,tests,package,rust-version (any of
-# them), and with nextest's --filterset=SET and --partition=hash:M/N. EAGLE_PART names the
-# folder of its logs, so that parts can run at the same time.
+# deploy/qualify.sh divides a run with --steps=source,epoll,pmem,tests,address,thread,package,
+# rust-version (any of them), and with nextest's --filterset=SET and --partition=hash:M/N.
+# EAGLE_PART names the folder of its logs, so that parts can run at the same time.
 #
 # deploy/peers.sh fetches what the tests compare with, and names the variables by which they find it. Besides,
 #   EAGLE_PREVIOUS_BIN  is the previous release, which --long builds from git unless this is set
@@ -39,7 +39,7 @@ for argument in "$@"; do
   esac
 done
 for name in ${steps//,/ }; do
-  [[ $name =~ ^(source|epoll|pmem|tests|package|rust-version)$ ]] || fail "unknown step '$name'"
+  [[ $name =~ ^(source|epoll|pmem|tests|address|thread|package|rust-version)$ ]] || fail "unknown step '$name'"
 done
 if [ -z "$all" ] || [ "${#filters[@]}" -gt 0 ]; then steps=${steps:-tests}; fi
 is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
@@ -89,7 +89,6 @@ build=(--workspace --locked "${!targets[@]}")
 # The cache has what cargo built of others' crates. Cargo itself sees whether that still fits.
 cache=${EAGLE_CACHE-$(d=${XDG_CACHE_HOME:-$HOME/.cache} && [ -d "$d" ] && echo "$d/eagledb" || true)}
 cached=$cache/dependencies-$({ rustc -vV; cat Cargo.lock Cargo.toml; } | sha256sum | cut -c1-16)
-parts=(.fingerprint build deps)
 take_from_cache() {
   [ -n "$cache" ] && [ -d "$cached" ] && [ ! -e "$CARGO_TARGET_DIR/debug" ] || return 0
   say "taking compiled dependencies from $cached"
@@ -97,14 +96,10 @@ take_from_cache() {
 }
 put_into_cache() {
   [ -n "$cache" ] && [ ! -d "$cached" ] || return 0
-  local part new=$cache/dependencies-new
+  local new=$cache/dependencies-new
   say "keeping compiled dependencies in $cached"
-  rm -rf "$cache"/dependencies-* && mkdir -p "$new"
-  for part in "${parts[@]}"; do
-    mkdir "$new/$part"
-    find "$CARGO_TARGET_DIR/debug/$part" -mindepth 1 -maxdepth 1 ! -name 'eagle*' ! -name 'libeagle*' \
-      -exec cp -a --reflink=auto -t "$new/$part" {} +
-  done
+  rm -rf "$cache"/dependencies-*
+  copy_compiled_dependencies "$CARGO_TARGET_DIR/debug" "$new"
   mv "$new" "$cached"
 }
 take_from_cache
@@ -141,10 +136,10 @@ fi
 processes='(binary_id(eagle-tests::server) | binary_id(eagle-tests::peers))'
 # What the epoll backend could get wrong: sockets, wake-ups, and the files of a pool.
 epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tls)::/) - test(/clients_of_applications|memory_stays/)'
-[ -z "$long" ] || epoll_part='all()'
+[ -z "$long" ] || epoll_part='not test(memcheck)'
 pmem_part='test(/^(cache|kill|restart|storage|transfers)::|no_name_or_limit/) - test(/under_sync_(always|no)|after_any_round|no_reason_to/)'
 # The previous release does not know that mode, and a rewind needs ordinary files.
-[ -z "$long" ] || pmem_part='not test(/^(upgrade|migration::previous_release|vm)::|rew(i|ou)nd/)'
+[ -z "$long" ] || pmem_part='not test(/^(upgrade|migration::previous_release|vm)::|rew(i|ou)nd|checkers::/)'
 
 # With the list of programs, nextest does not wait for the cargo that runs the lints.
 list_programs() {
@@ -214,6 +209,10 @@ else
 fi
 
 if [ -n "$long" ]; then
+  for sanitizer in address thread; do
+    # The sizes of a long run would time out on so slow a server.
+    ! is_selected $sanitizer || step $sanitizer env -u EAGLE_LONG tests/checkers/run.sh $sanitizer
+  done
   ! is_selected package ||
     step package optional deploy/package-test.sh --binary "$CARGO_TARGET_DIR/debug/eagle-node-tested"
   ! is_selected rust-version || step rust-version optional deploy/check-rust-version.sh

@@ -14,6 +14,7 @@ mod holds;
 mod identity;
 mod isolation;
 mod learners;
+mod memory;
 mod migration;
 mod moves;
 mod order;
@@ -58,6 +59,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(identity::MUTATIONS)
         .chain(learners::MUTATIONS)
         .chain(isolation::MUTATIONS)
+        .chain(memory::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(order::MUTATIONS)

@@ -2,13 +2,13 @@
 //! limits, and on kernels that differ from this machine's.
 
 mod boot_id;
+mod checkers;
 mod fallbacks;
 mod idle;
 mod memory;
 mod memory_budget;
 mod read_only;
 mod shared_host;
-mod valgrind;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
