@@ -58,7 +58,7 @@ impl PoolFile {
     pub fn create(path: &Path, superblock: &Superblock) -> Result<Self, PoolError> {
         let to_error =
             |operation| move |source| PoolError::File { path: path.to_owned(), operation, source };
-        if path.exists() {
+        if path.try_exists().map_err(to_error("create"))? {
             return Err(to_error("create")(io::ErrorKind::AlreadyExists.into()));
         }
         let temp_path = path.with_extension("pool.new");

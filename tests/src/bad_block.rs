@@ -3,7 +3,12 @@
 //! An access through a mapping raises SIGBUS, and `pread` fails, until `pwrite` replaces the page.
 //! Such a process can also use `pool dax` on any file system.
 
-use std::{fs::File, os::unix::fs::MetadataExt as _, path::Path, sync::LazyLock};
+use std::{
+    fs::File,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::Path,
+    sync::LazyLock,
+};
 
 use tempfile::NamedTempFile;
 
@@ -15,7 +20,7 @@ static LIBRARY: LazyLock<(String, String)> = LazyLock::new(|| build_library("bad
 #[derive(Debug)]
 pub struct BadBlock {
     /// Keeps the inode's number from being reused.
-    _file: File,
+    file: File,
     stand_in: NamedTempFile,
     inode: String,
     offset: String,
@@ -28,7 +33,7 @@ impl BadBlock {
         let file = File::open(path).expect("a file");
         let inode = file.metadata().expect("a file").ino().to_string();
         let stand_in = NamedTempFile::new().expect("a temporary file");
-        Self { _file: file, stand_in, inode, offset: offset.to_string() }
+        Self { file, stand_in, inode, offset: offset.to_string() }
     }
 
     /// The environment of a process that meets this block.
@@ -48,6 +53,14 @@ impl BadBlock {
     /// Sets whether later reads and mappings fail.
     pub fn set_failing(&self, is_failing: bool) {
         self.stand_in.as_file().set_len((!is_failing).into()).expect("a writable file");
+    }
+
+    /// Makes it deliver its contents again, also through existing mappings.
+    pub fn end_outage(&self) {
+        let mut page = vec![0; rustix::param::page_size()];
+        let start = self.offset.parse::<usize>().expect("a number") / page.len() * page.len();
+        self.file.read_exact_at(&mut page, start as u64).expect("a whole page");
+        self.stand_in.as_file().write_all_at(&page, 0).expect("a writable file");
     }
 
     /// Whether a write has replaced it.

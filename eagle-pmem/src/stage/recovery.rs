@@ -16,7 +16,9 @@ use super::{
 use crate::checksum::{ExtentSeed, RecordHasher};
 use crate::error::PoolError;
 use crate::filesystem::read_or_zero;
-use crate::layout::{ExtentHeader, POOL_BYTES_MAX, RECORD_ALIGN, SUPERBLOCKS_BYTES, extent_header};
+use crate::layout::{
+    ExtentHeader, PAGE_BYTES, POOL_BYTES_MAX, RECORD_ALIGN, SUPERBLOCKS_BYTES, extent_header,
+};
 use crate::mapping::fault::is_media_error;
 use crate::offset::PoolOffset;
 use crate::pool::PoolFile;
@@ -39,23 +41,77 @@ type PoolWrite<'a> = (u64, &'a [u8]);
 /// If the pool or the stage cannot be read or written. The stage is then still there. With
 /// `accepts_damage`, unreadable pages are skipped instead.
 pub fn recover(path: &Path, accepts_damage: bool) -> Result<u64, PoolError> {
-    if !stage_path(path).exists() {
-        return Ok(0);
-    }
     let operation = "write what is staged to";
     let to_error = |source| PoolError::File { path: path.to_owned(), operation, source };
+    if !stage_path(path).try_exists().map_err(to_error)? {
+        return Ok(0);
+    }
     let pool = PoolFile::open(path)?;
     crate::pool::wait_for_writes(pool.file()).map_err(to_error)?;
-    let (stage, mut total) = (read_stage(&pool, accepts_damage)?, 0);
-    for (at, bytes) in writes_for(&pool, &stage, accepts_damage)? {
-        match pool.file().write_all_at(bytes, at) {
-            // A write to a part of a page reads the rest.
-            Err(error) if is_media_error(&error) => require(accepts_damage, path)?,
-            result => total += result.map(|()| bytes.len() as u64).map_err(to_error)?,
+    let stage = read_stage(&pool, accepts_damage)?;
+    let writes = writes_for(&pool, &stage, accepts_damage)?;
+    let first_missing = writes.iter().position(|write| is_missing(pool.file(), *write));
+    let try_write = |(at, bytes): PoolWrite<'_>| match pool.file().write_all_at(bytes, at) {
+        // A write to a part of a page reads the rest.
+        Err(error) if is_media_error(&error) => Ok(false),
+        result => result.map(|()| true).map_err(to_error),
+    };
+    for &write in &writes {
+        if try_write(write)? {
+            continue;
+        }
+        for part in split_at_pages(write) {
+            let start = part.0 / PAGE_BYTES * PAGE_BYTES;
+            let is_written = try_write(part)?
+                || match rebuild_page(start, &writes, first_missing) {
+                    Some(page) => try_write((start, &page))?,
+                    None => false,
+                };
+            require(is_written || accepts_damage, path)?;
         }
     }
     std::fs::remove_file(stage_path(path)).map_err(to_error)?;
-    Ok(total)
+    Ok(writes.iter().map(|(_, bytes)| bytes.len() as u64).sum())
+}
+
+fn split_at_pages((mut at, mut bytes): PoolWrite<'_>) -> impl Iterator<Item = PoolWrite<'_>> {
+    std::iter::from_fn(move || {
+        let (start, len) = (at, bytes.len().min((PAGE_BYTES - at % PAGE_BYTES) as usize));
+        at += len as u64;
+        Some((start, bytes.split_off(..len).filter(|part| !part.is_empty())?))
+    })
+}
+
+/// Whether the readable pages of a pool show that it lacks a write.
+fn is_missing(pool: &File, write: PoolWrite<'_>) -> bool {
+    let mut page = [0; PAGE_BYTES as usize];
+    split_at_pages(write).any(|(at, bytes)| {
+        let found = &mut page[..bytes.len()];
+        pool.read_exact_at(found, at).is_ok() && found != bytes
+    })
+}
+
+/// The contents of an unreadable page, if the stage has all of its records.
+///
+/// An old stage does not know what was appended later. But commits reach the pool in order, so
+/// nothing follows a write if the pool has lacked it or an earlier one (`first_missing`).
+fn rebuild_page(
+    start: u64,
+    writes: &[PoolWrite<'_>],
+    first_missing: Option<usize>,
+) -> Option<Vec<u8>> {
+    let (mut page, mut is_rest_free) = (Vec::new(), false);
+    for (index, write) in writes.iter().enumerate() {
+        for (at, bytes) in split_at_pages(*write) {
+            if at == start + page.len() as u64 && at < start + PAGE_BYTES {
+                page.extend_from_slice(bytes);
+                is_rest_free = first_missing.is_some_and(|first| first <= index);
+            }
+        }
+    }
+    let is_complete = is_rest_free || page.len() == PAGE_BYTES as usize;
+    page.resize(PAGE_BYTES as usize, 0);
+    is_complete.then_some(page)
 }
 
 /// The number of bytes that [`recover`] would write. Changes nothing.
@@ -351,6 +407,17 @@ mod tests {
     }
 
     #[test]
+    fn a_page_is_rebuilt_only_if_the_stage_has_all_of_its_records() {
+        // The first page begins with older records. The third may end with later ones.
+        let writes: [PoolWrite<'_>; 3] = [(4000, &[1; 100]), (4100, &[2; 4100]), (1 << 20, &[3])];
+        assert_eq!(rebuild_page(0, &writes, Some(0)), None);
+        assert_eq!(rebuild_page(4096, &writes, None), Some([&[1; 4][..], &[2; 4092]].concat()));
+        assert_eq!(rebuild_page(8192, &writes, Some(1)), Some([&[2; 8][..], &[0; 4088]].concat()));
+        assert_eq!(rebuild_page(8192, &writes, Some(2)), None);
+        assert_eq!(rebuild_page(8192, &writes, None), None);
+    }
+
+    #[test]
     fn a_leftover_stage_is_applied_once() {
         // With real files, and without a boot ID.
         let ((mut log, image), dir) = (empty_pool(), tempfile::tempdir().unwrap());
@@ -362,7 +429,7 @@ mod tests {
         assert!(log.commit_without_write(true).is_written);
         assert_eq!(staged_bytes(&pool).unwrap(), recover(&path, false).unwrap());
         assert_eq!(open(&std::fs::read(&path).unwrap()).1, [record]);
-        assert!(!stage_path(&path).exists());
+        assert!(!stage_path(&path).try_exists().unwrap());
         assert_eq!(recover(&path, false).unwrap(), 0);
     }
 }

@@ -99,6 +99,45 @@ fn a_bad_block_under_a_checkpoint_is_one_damaged_key() {
 }
 
 #[test]
+fn a_key_is_damaged_only_while_its_own_page_is_unreadable() {
+    // With tiering, the pipeline's reads are merged. No command or scrub reads the key again.
+    for tiering in ["no", "yes"] {
+        let folder = DamagedFolder::new("TERM", POOL, needle);
+        let server = folder.start("file", &["--tiering", tiering, "--scrub-mb-per-second", "0"]);
+        let mut client = RawClient::connect(server.address());
+        client.write(b"GET key:148\r\nGET key:149\r\nGET victim\r\nGET last\r\n").unwrap();
+        let failures = [(); 4].map(|()| client.reply_bytes().unwrap().starts_with(b"-IOERR"));
+        assert_eq!(failures, [false, false, true, false], "tiering {tiering}");
+        let reports = |field| call(server.address(), "INFO persistence").contains(field);
+        wait_until("the scan", || {
+            reports("eagle_damaged_keys:1") && reports("eagle_unverified_bytes:0")
+        });
+        folder.block.end_outage();
+        wait_until("the key is sound", || reports("eagle_damaged_keys:0"));
+        assert!(call(server.address(), "GET victim").contains("needle"));
+    }
+}
+
+#[test]
+fn a_staged_write_replaces_the_bad_block_in_which_it_ends() {
+    // The failing writes keep it out of the pool.
+    let options = ["--pool", "file", "--shards", "1", "--enable-debug-command", "yes"];
+    let (mut server, value) = (ServerProcess::eagledb(&options), "v".repeat(20_480));
+    let set = format!("SET staged {value}");
+    RawClient::connect(server.address()).run_pipeline([
+        "SET first 1",
+        "WAITAOF 1 0 0",
+        "DEBUG STORAGE FAIL-WRITE 28",
+        &set,
+    ]);
+    stop(&mut server, "KILL");
+    let block = BadBlock::new(&server.dir().join(POOL), FIRST_EXTENT + value.len());
+    let folder = DamagedFolder { dir: server.dir_handle(), block };
+    assert_eq!(call(folder.start("file", &[]).address(), "GET staged"), value);
+    assert!(folder.block.is_replaced());
+}
+
+#[test]
 fn a_read_on_another_thread_fails_at_a_bad_block() {
     // The set is cold, as soon after a start. With tiering, the core would fetch it first.
     let members =

@@ -88,7 +88,8 @@ impl ShardEngine {
         if self.shard.has_damaged_keys() {
             for key in self.shard.take_new_damaged_keys() {
                 tracing::error!(
-                    "In shard {}, {key}. DEL or an overwrite ends the error",
+                    "In shard {}, {key}. Unless the disk delivers it again, only DEL or an \
+                     overwrite ends the error",
                     self.id.0
                 );
             }

@@ -26,6 +26,7 @@ mod cache;
 mod fetch;
 mod prefix;
 mod reads;
+mod recheck;
 mod remap;
 mod start;
 
@@ -140,6 +141,7 @@ pub(super) struct ColdState {
     /// Set while this log's reader may wait for the disk.
     blocking: Option<Box<BlockingReads>>,
     start: ColdStart,
+    recheck: recheck::RecheckSchedule,
     /// For tests: the records before this mark count as cold while `checks_reads` is set.
     all_cold_before: Option<AppendMark>,
     checks_reads: Cell<bool>,

@@ -5,7 +5,8 @@
 //! new *sequence* number each time it is opened.
 //!
 //! An offset does not tell the record's length. So the first read takes a little more than the mean
-//! record of the extent, and a longer record is read again. Reads of neighbours are merged.
+//! record of the extent, and a longer record is read again. Reads of neighbours are merged. If
+//! such a read fails, each record is read again from its own pages alone.
 
 use super::cache::EntryState;
 use super::prefix::encode_prefix;
@@ -91,17 +92,20 @@ pub(super) struct RecordRead {
     sequence: u64,
     first: PoolOffset,
     others: Vec<PoolOffset>,
+    /// It follows a failed read, and covers no page without a part of its record.
+    is_retry: bool,
 }
 
 impl RecordRead {
     pub(super) fn new(first: PoolOffset, sequence: u64, range: Range<u64>) -> Self {
-        Self { range, sequence, first, others: Vec::new() }
+        Self { range, sequence, first, others: Vec::new(), is_retry: false }
     }
 
     /// Takes over a later read of one record, if that is cheaper than reading twice. Returns the
     /// bytes by which it has grown.
     fn merge(&mut self, next: &Self) -> Option<u64> {
-        let is_near = next.sequence == self.sequence
+        let is_near = !self.is_retry
+            && next.sequence == self.sequence
             && (self.range.start..=self.range.end + MERGED_GAP_BYTES).contains(&next.range.start)
             && next.range.end - self.range.start <= MERGED_READ_BYTES;
         is_near.then(|| {
@@ -121,6 +125,12 @@ impl RecordRead {
 enum PendingOp {
     Read(RecordRead),
     Load {
+        id: ExtentId,
+        sequence: u64,
+        range: Range<u64>,
+    },
+    /// A load that shows whether an unreadable range can be read again.
+    Recheck {
         id: ExtentId,
         sequence: u64,
         range: Range<u64>,
@@ -148,6 +158,8 @@ pub(super) struct ReadQueue {
     in_flight_bytes: [u64; QUEUES],
     /// The extents that are queued for loading or being loaded.
     pub(super) loads: usize,
+    /// The same for the unreadable ranges that are checked again.
+    pub(super) rechecks: usize,
     /// The pinned records whose reads have ended.
     fetched: Vec<PoolOffset>,
     failures: Vec<ReadFailure>,
@@ -236,6 +248,13 @@ impl Log {
         reads.queued[OTHER_QUEUE].push_back(PendingOp::Load { id, sequence, range });
     }
 
+    pub(super) fn queue_recheck(&mut self, id: ExtentId, range: Range<u64>) {
+        let (sequence, reads) = (self.extents.get(id).sequence, self.cold.reads.get_mut());
+        reads.rechecks += 1;
+        reads.queued[OTHER_QUEUE].push_back(PendingOp::Recheck { id, sequence, range });
+        self.cold.was_ever_cold = true;
+    }
+
     pub(super) fn queue_header_load(&mut self, id: ExtentId) {
         let start = self.extents.start_offset(id);
         if self.file.is_some() {
@@ -270,7 +289,9 @@ impl Log {
                     continue;
                 }
                 PendingOp::Read(read) => DiskOp::Read(read.range.clone()),
-                PendingOp::Load { range, .. } => DiskOp::Load(range.clone()),
+                PendingOp::Load { range, .. } | PendingOp::Recheck { range, .. } => {
+                    DiskOp::Load(range.clone())
+                }
                 PendingOp::Advice(op) => op.clone(),
             };
             self.cold.stats.disk_reads += u64::from(matches!(op, DiskOp::Read(_)));
@@ -317,6 +338,13 @@ impl Log {
                     }
                 }
             }
+            (_, PendingOp::Recheck { id, sequence, range }) => {
+                self.cold.reads.get_mut().rechecks -= 1;
+                if result.is_ok() && self.extents.get(id).sequence == sequence {
+                    self.on_readable_again(id);
+                }
+                self.release_cold_pages_near(range);
+            }
             (_, PendingOp::Advice(DiskOp::Load(range))) => self.release_cold_pages_near(range),
             (_, PendingOp::Advice(_)) => {}
         }
@@ -353,10 +381,12 @@ impl Log {
             Ok(Err(RecordError::Short { wanted, .. }))
                 if (read.range.end + 1..=end).contains(&(start + wanted)) =>
             {
-                let again = RecordRead::new(offset, read.sequence, start..start + wanted);
-                let reads = self.cold.reads.get_mut();
-                reads.queued_bytes[queue] += wanted;
-                return reads.queued[queue].push_front(PendingOp::Read(again));
+                return self.read_again(offset, start + wanted, queue, read.is_retry);
+            }
+            Err(_) if !read.is_retry => {
+                self.cold.stats.read_errors += u64::from(offset == read.first);
+                let page_end = (start + 1).next_multiple_of(PAGE_BYTES);
+                return self.read_again(offset, page_end.min(end), queue, true);
             }
             Ok(Err(damage)) => Ok(damage),
             Err(code) => Err(code),
@@ -364,6 +394,15 @@ impl Log {
         self.record_failure(start, cause);
         self.record_verdict(offset, false);
         self.finish_record((offset, read.sequence), EntryState::Failed, None);
+    }
+
+    /// Queues a read of one record up to `end`, before all others.
+    fn read_again(&mut self, offset: PoolOffset, end: u64, queue: usize, is_retry: bool) {
+        let read = RecordRead::new(offset, self.sequence_at(offset), offset.byte_offset()..end);
+        let (op, reads) =
+            (PendingOp::Read(RecordRead { is_retry, ..read }), self.cold.reads.get_mut());
+        reads.queued_bytes[queue] += op.buffer_bytes();
+        reads.queued[queue].push_front(op);
     }
 
     fn finish_record(&mut self, record: (PoolOffset, u64), state: EntryState, copy: Option<&[u8]>) {

@@ -12,7 +12,7 @@
 
 use super::ExtentScan;
 use crate::extent::ExtentId;
-use crate::layout::record_header;
+use crate::layout::{PAGE_BYTES, record_header};
 use crate::log::{ExtentWalk, Log};
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordError};
@@ -141,6 +141,29 @@ impl Log {
         }
         damage.phase = DamagePhase::Found;
         self.advance_damage_generation();
+    }
+
+    /// The gaps that begin with a failed read, in the extents that are not being compacted.
+    pub(in crate::log) fn unreadable_gaps(&self) -> Vec<(ExtentId, Range<u64>)> {
+        let extents = self.verification.damage.extents.borrow();
+        let scanned = extents.iter().filter(|(_, damage)| damage.phase == DamagePhase::Scanned);
+        let gaps = scanned.flat_map(|(id, damage)| damage.gaps.iter().map(|gap| (*id, gap)));
+        let unreadable = gaps.filter(|(_, gap)| gap.error == RecordError::Unreadable);
+        unreadable
+            .map(|(id, gap)| (id, gap.range.start / PAGE_BYTES * PAGE_BYTES..gap.range.end))
+            .collect()
+    }
+
+    /// Has the gaps of an extent determined again, unless compaction relies on them.
+    pub(in crate::log) fn request_rescan(&mut self, id: ExtentId) {
+        if let Some(damage) = self.verification.damage.extents.get_mut().get_mut(&id)
+            && damage.phase == DamagePhase::Scanned
+        {
+            damage.phase = DamagePhase::Found;
+            self.advance_damage_generation();
+            // A cold extent becomes unverified when it is loaded.
+            self.set_unverified(id, !self.is_extent_cold(id));
+        }
     }
 
     pub(super) fn new_gap(&self, range: Range<u64>, end: u64, error: RecordError) -> RecordGap {

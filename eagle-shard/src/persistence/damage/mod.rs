@@ -329,6 +329,7 @@ impl Shard {
 
     /// Does a slice of verification and of the work on damage. Returns whether more is ready.
     pub(crate) fn verify_and_repair(&mut self, records: usize) -> bool {
+        self.log.recheck_unreadable(self.idle_clock.0);
         let has_more = self.log.verify_slice(VERIFIED_BYTES_PER_SLICE);
         if !self.log.has_damage() && self.is_damage_surveyed() || !self.log.is_recovered() {
             return has_more;
