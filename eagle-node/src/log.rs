@@ -42,7 +42,10 @@ use tracing_subscriber::{
     reload,
 };
 
-use crate::config::{Config, LogLevel};
+use crate::{
+    config::{Config, LogLevel},
+    file_ops,
+};
 
 /// The maximum number of queued lines.
 const QUEUED_LINES_MAX: usize = 16_384;
@@ -214,7 +217,7 @@ struct LogFile {
 
 impl LogFile {
     fn open(path: &Path) -> io::Result<Self> {
-        let is_new = !path.exists();
+        let is_new = !file_ops::exists(path)?;
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         if is_new && let Some(mode) = crate::config::file_modes::under_original_umask(0o666) {
             // Some file systems have no permissions.

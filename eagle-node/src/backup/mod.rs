@@ -124,7 +124,9 @@ impl BackupService {
     /// Gives the folder of a stopped server a new data set, which owns no backup.
     pub(crate) fn detach(config: &Config) -> io::Result<()> {
         BackupSpool::new(config, String::new()).delete()?;
-        let restored = restored_aof(config).map(|aof| aof.with_file_name(data_set::FILE_NAME));
+        let restored = restored_aof(config)
+            .map_err(io::Error::other)?
+            .map(|aof| aof.with_file_name(data_set::FILE_NAME));
         let record = DataSetRecord::random();
         restored.into_iter().chain([data_set_path(config)]).try_for_each(|path| record.write(&path))
     }

@@ -184,7 +184,7 @@ impl BackupRecorder {
         }
         self.awaits_cluster = self.awaits_cluster
             && self.config.cluster.is_enabled
-            && RestoredNode::read(&self.config).is_some_and(|node| node.slots.is_some());
+            && RestoredNode::read(&self.config)?.is_some_and(|node| node.slots.is_some());
         let role = current_role(&self.shared, &self.config);
         if self.config.backup.interval_s == 0 && self.uploader.state().foreign.is_some() {
             // Its snapshot was discarded.
@@ -262,6 +262,7 @@ impl BackupRecorder {
         }
         (state.is_spool_open, self.is_spool_open) = (true, true);
         drop(state);
+        self.error = None;
         let Some(progress) = progress else { return self.stop_feed() };
         tracing::info!("The backup continues the timeline {}", progress.id);
         self.open_timeline(progress, position);

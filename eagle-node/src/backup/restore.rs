@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     cluster::restored::{self, RestoredNode, RestoredSlots},
-    config::rewrite::replace_file,
+    file_ops,
     import::{
         files::unix_ms,
         source::{RESTORED_DIR, RESTORED_MANIFEST},
@@ -101,12 +101,14 @@ pub(crate) fn plan_deployment(
     plan_cluster(reader, catalog, target)
 }
 
-/// Restores into a folder without data, which is unchanged after a failure.
+/// Restores into a folder without data, which is unchanged after a failure. `marker` names an empty
+/// file to add to the AOF.
 pub(crate) fn restore(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,
     plan: &GroupRestore,
     dir: &Path,
+    marker: Option<&str>,
 ) -> Result<RestoreSummary, BackupError> {
     if matches!(plan.target, RestoreTarget::Latest)
         && catalog.has_future_timeline(plan.group(), unix_ms())
@@ -123,20 +125,35 @@ pub(crate) fn restore(
             }
             result => {
                 let summary = result?;
+                if let Some(name) = marker {
+                    File::create(staging.path().join(name))?;
+                }
                 let id = catalog.timeline(chain.timeline).and_then(|timeline| timeline.data_set);
                 DataSetRecord::inherited(id.unwrap_or_default(), &reader.store.url.to_string())
                     .write(&staging.path().join(data_set::FILE_NAME))?;
-                if summary.node != RestoredNode::default() {
-                    let json = serde_json::to_vec(&summary.node).expect("plain data");
-                    replace_file(&dir.join(restored::FILE_NAME), &json)?;
-                }
-                fs::rename(staging.path(), dir.join(RESTORED_DIR))?;
-                File::open(dir)?.sync_all()?;
+                install(staging.path(), &summary.node, dir)?;
                 return Ok(RestoreSummary { skipped, ..summary });
             }
         }
     }
     Err(skipped.swap_remove(0))
+}
+
+/// Gives a complete restore its names in `dir`, or none of them.
+fn install(staging: &Path, node: &RestoredNode, dir: &Path) -> io::Result<()> {
+    let (aof, node_file) = (dir.join(RESTORED_DIR), dir.join(restored::FILE_NAME));
+    if *node != RestoredNode::default() {
+        file_ops::replace(&node_file, &serde_json::to_vec(node)?)?;
+    }
+    let mut installed = fs::rename(staging, &aof);
+    if installed.is_ok() {
+        installed = file_ops::sync_dir(dir);
+        if installed.is_err() {
+            fs::rename(&aof, staging)?;
+        }
+    }
+    // The first error is the one to report.
+    installed.inspect_err(|_| drop(file_ops::unlink(&node_file)))
 }
 
 fn write_aof(
@@ -186,7 +203,7 @@ fn write_aof(
         writeln!(manifest, "file {CLEANUP_FILE} seq 2 type i")?;
     }
     manifest.sync_all()?;
-    File::open(dir)?.sync_all()?;
+    file_ops::sync_dir(dir)?;
     let (snapshot_ms, until_ms) =
         (chain.snapshot.name.unix_ms, stop_ms.unwrap_or(chain.until_ms()));
     Ok(RestoreSummary {

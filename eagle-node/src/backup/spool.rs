@@ -31,11 +31,8 @@ use super::{
     segment::{SegmentRecord, SegmentWriter},
 };
 use crate::{
-    config::{Config, rewrite::replace_file},
-    import::source::own_file_suffix,
-    os::entropy::entropy,
-    replication::primary::SavedBacklog,
-    shared::replication::data_set::DataSetId,
+    config::Config, file_ops, import::source::own_file_suffix, os::entropy::entropy,
+    replication::primary::SavedBacklog, shared::replication::data_set::DataSetId,
 };
 
 const OPEN_SUFFIX: &str = ".open";
@@ -106,16 +103,19 @@ impl BackupSpool {
     /// Creates the folder, or adopts the files of the last process. Takes its `resume`.
     pub(super) fn open(&self) -> io::Result<Option<Vec<u8>>> {
         let (url_path, resume_path) = (self.dir.join("url"), self.dir.join("resume"));
-        if fs::read_to_string(&url_path).is_ok_and(|url| url != self.url) {
+        if file_ops::read(&url_path)?
+            .is_some_and(|url| str::from_utf8(&url).is_ok_and(|url| url != self.url))
+        {
             tracing::warn!(
                 "backup-url has changed. What was not uploaded to the old one is dropped"
             );
             fs::remove_dir_all(&self.dir)?;
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        let resume = fs::read(&resume_path).ok();
-        remove_if_exists(&resume_path)?;
-        replace_file(&url_path, self.url.as_bytes())?;
+        // Without it, a snapshot begins a new timeline.
+        let resume = file_ops::retry(|| fs::read(&resume_path)).ok();
+        file_ops::unlink(&resume_path)?;
+        file_ops::replace(&url_path, self.url.as_bytes())?;
         let (mut open_names, mut claims) = (Vec::new(), Vec::new());
         for entry in fs::read_dir(&self.dir)? {
             let text = entry?.file_name().to_string_lossy().replace('_', "/");
@@ -150,7 +150,7 @@ impl BackupSpool {
 
     /// Deletes the folder.
     pub(super) fn delete(&self) -> io::Result<()> {
-        if self.dir.exists() { fs::remove_dir_all(&self.dir) } else { Ok(()) }
+        file_ops::optional(fs::remove_dir_all(&self.dir)).map(drop)
     }
 
     /// Makes the next objects of a timeline wait for a claim, unless they already do.
@@ -183,18 +183,19 @@ impl BackupSpool {
     /// Releases the objects of a timeline for their upload.
     pub(super) fn finish_claim(&self, timeline: TimelineId) -> io::Result<()> {
         for suffix in [BACKLOG_SUFFIX, CLAIM_SUFFIX] {
-            remove_if_exists(&self.file(&format!("{timeline}{suffix}")))?;
+            file_ops::unlink(&self.file(&format!("{timeline}{suffix}")))?;
         }
         self.lock().claims.remove(&timeline);
         Ok(())
     }
 
     pub(super) fn save_backlog(&self, timeline: TimelineId, of: &SavedBacklog) -> io::Result<()> {
-        replace_file(&self.file(&format!("{timeline}{BACKLOG_SUFFIX}")), &of.encode())
+        file_ops::replace(&self.file(&format!("{timeline}{BACKLOG_SUFFIX}")), &of.encode())
     }
 
     pub(super) fn read_backlog(&self, timeline: TimelineId) -> Option<SavedBacklog> {
-        SavedBacklog::decode(&fs::read(self.file(&format!("{timeline}{BACKLOG_SUFFIX}"))).ok()?)
+        let path = self.file(&format!("{timeline}{BACKLOG_SUFFIX}"));
+        SavedBacklog::decode(&file_ops::retry(|| fs::read(&path)).ok()?)
     }
 
     /// Deletes the present and future objects of a timeline from a sequence number on.
@@ -210,7 +211,7 @@ impl BackupSpool {
             }
         }
         self.lock().claims.remove(&timeline);
-        remove_if_exists(&self.file(&format!("{timeline}{BACKLOG_SUFFIX}")))?;
+        file_ops::unlink(&self.file(&format!("{timeline}{BACKLOG_SUFFIX}")))?;
         marked.unwrap_or(Ok(()))
     }
 
@@ -233,23 +234,27 @@ impl BackupSpool {
         self.lock().last_uploaded
     }
 
-    /// Keeps the name of a segment that is about to be removed.
+    /// Removes a segment, and keeps its name.
     pub(super) fn mark_uploaded(&self, name: ObjectName) -> io::Result<()> {
         let marker = self.file(&format!("{name}{UPLOADED_SUFFIX}"));
         fs::rename(self.path(name), &marker)?;
-        File::create(marker)?;
-        self.set_last_uploaded(Some(name))
+        // If these fail, the files only take space. An error would have the segment uploaded again,
+        // and its absence would then end the timeline.
+        drop(File::create(marker));
+        drop(self.set_last_uploaded(Some(name)));
+        self.forget(name);
+        Ok(())
     }
 
     fn set_last_uploaded(&self, name: Option<ObjectName>) -> io::Result<()> {
         let old =
             std::mem::replace(&mut self.lock().last_uploaded, name).filter(|it| Some(*it) != name);
-        old.map_or(Ok(()), |old| remove_if_exists(&self.file(&format!("{old}{UPLOADED_SUFFIX}"))))
+        old.map_or(Ok(()), |old| file_ops::unlink(&self.file(&format!("{old}{UPLOADED_SUFFIX}"))))
     }
 
     fn write_claim(&self, claim: &PendingClaim) -> io::Result<()> {
         let path = self.file(&format!("{}{CLAIM_SUFFIX}", claim.timeline));
-        replace_file(&path, &serde_json::to_vec(claim)?)
+        file_ops::replace(&path, &serde_json::to_vec(claim)?)
     }
 
     /// A file that exists once this node has reached the store.
@@ -258,7 +263,7 @@ impl BackupSpool {
     }
 
     pub(super) fn save_resume(&self, state: &[u8]) -> io::Result<()> {
-        replace_file(&self.dir.join("resume"), state)
+        file_ops::replace(&self.dir.join("resume"), state)
     }
 
     pub(super) fn begin_segment(
@@ -278,7 +283,7 @@ impl BackupSpool {
         [name.unix_ms, record.unix_ms]
             .into_iter()
             .try_for_each(|unix_ms| self.remove(ObjectName { unix_ms, ..name }))?;
-        remove_if_exists(&self.open_path(name))?;
+        file_ops::unlink(&self.open_path(name))?;
         let mut writer = self.begin_segment(name, 2)?;
         writer.append(record)?;
         self.seal_segment(name, writer, name.unix_ms)
@@ -294,8 +299,7 @@ impl BackupSpool {
         let name = ObjectName { unix_ms, ..open_name };
         writer.finish(name)?;
         fs::rename(self.open_path(open_name), self.path(name))?;
-        File::open(&self.dir)?.sync_all()?;
-        self.add(name)
+        self.sync_and_add(name)
     }
 
     /// Completes a segment after a crash or a failed write.
@@ -328,23 +332,22 @@ impl BackupSpool {
             copy.sync_all()?;
             fs::rename(self.open_path(name), self.path(name))?;
         }
-        remove_if_exists(&self.open_path(name))?;
-        File::open(&self.dir)?.sync_all()?;
-        self.add(name)
+        file_ops::unlink(&self.open_path(name))?;
+        self.sync_and_add(name)
     }
 
     /// Ends a snapshot that was uploaded without the spool.
     pub(super) fn finish_streamed(&self, name: ObjectName) -> io::Result<()> {
-        remove_if_exists(&self.open_path(name)).and_then(|()| self.remove(name))
+        file_ops::unlink(&self.open_path(name)).and_then(|()| self.remove(name))
     }
 
     /// Gives up a snapshot that was not saved, and the segments that are useless without it.
     pub(super) fn cancel_snapshot(&self, name: ObjectName) -> io::Result<()> {
-        if name.sequence == 0 && !self.path(name).exists() {
+        if name.sequence == 0 && !file_ops::exists(&self.path(name))? {
             self.discard(name.timeline, 0)?;
             self.lock().unstarted.remove(&name.timeline);
         }
-        remove_if_exists(&self.open_path(name))
+        file_ops::unlink(&self.open_path(name))
     }
 
     /// The oldest object of a kind that may be uploaded.
@@ -358,13 +361,17 @@ impl BackupSpool {
     }
 
     pub(super) fn remove(&self, name: ObjectName) -> io::Result<()> {
-        remove_if_exists(&self.path(name))?;
+        file_ops::unlink(&self.path(name))?;
+        self.forget(name);
+        Ok(())
+    }
+
+    fn forget(&self, name: ObjectName) {
         let (mut index, kind) = (self.lock(), name.kind as usize);
         index.bytes[kind] -= index.objects[kind].remove(&name).unwrap_or(0);
         if name == name.timeline.first_snapshot() {
             index.unstarted.remove(&name.timeline);
         }
-        Ok(())
     }
 
     /// All complete objects.
@@ -401,11 +408,17 @@ impl BackupSpool {
         self.dir.join(name.replace('/', "_"))
     }
 
+    /// A complete object is uploaded even if its name here is not durable.
+    fn sync_and_add(&self, name: ObjectName) -> io::Result<()> {
+        let synced = file_ops::sync_dir(&self.dir);
+        self.add(name).and(synced)
+    }
+
     fn add(&self, name: ObjectName) -> io::Result<()> {
-        let bytes = fs::metadata(self.path(name))?.len();
+        let bytes = file_ops::retry(|| fs::metadata(self.path(name)))?.len();
         let (mut index, kind) = (self.lock(), name.kind as usize);
         if index.discarded.get(&name.timeline).is_some_and(|first| name.sequence >= *first) {
-            return remove_if_exists(&self.path(name));
+            return file_ops::unlink(&self.path(name));
         }
         if index.objects[kind].insert(name, bytes).is_none() {
             index.bytes[kind] += bytes;
@@ -421,12 +434,5 @@ impl BackupSpool {
 
     fn lock(&self) -> MutexGuard<'_, SpoolIndex> {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
     }
 }

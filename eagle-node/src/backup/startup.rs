@@ -13,7 +13,7 @@
 
 use std::{
     cell::Cell,
-    fs::{self, File},
+    fs,
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -31,10 +31,12 @@ use super::{
 use crate::{
     cluster::driver::seed_survey::{SeedState, SeedSurvey},
     config::Config,
-    datadir::contents,
+    datadir::{contents, pools::on_file},
+    file_ops,
     import::{
+        error::ImportError,
         files::has_import_marker,
-        source::{PoolUse, RESTORED_DIR, loadable_files, restored_aof},
+        source::{PoolUse, RESTORED_DIR, has_loadable_files, restored_aof},
     },
     os::start_error::StartError,
 };
@@ -53,14 +55,15 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
             let _ = fs::remove_dir_all(entry.path());
         }
     }
+    let unreadable = |error: ImportError| StartError::Import(error.to_string());
     let is_empty = contents::inspect(config)?.pools == PoolUse::None
-        && !has_import_marker(dir)
-        && loadable_files(config).is_empty()
-        && !(cluster.has_control_plane() && dir.join(&cluster.file).exists());
+        && !has_import_marker(dir).map_err(unreadable)?
+        && !has_loadable_files(config).map_err(unreadable)?
+        && !(cluster.has_control_plane() && on_file(&dir.join(&cluster.file), file_ops::exists)?);
     if !(is_empty || is_founder) || cluster.is_witness || !config.replica.primary.is_empty() {
         return Ok(false);
     }
-    if restored_aof(config).is_some() {
+    if restored_aof(config).map_err(unreadable)?.is_some() {
         // An operator has restored a time at which there were no keys.
         return Ok(true);
     }
@@ -91,9 +94,13 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
 pub(crate) fn remove_imported_files(config: &Config) {
     let [aof, removed] =
         [RESTORED_DIR, STAGING_PREFIX].map(|name| Path::new(&config.dir).join(name));
-    if aof.join(AUTOMATIC_MARKER).exists()
-        && let Err(error) = fs::rename(&aof, &removed).and_then(|()| fs::remove_dir_all(removed))
-    {
+    let remove = || {
+        if file_ops::exists(&aof.join(AUTOMATIC_MARKER))? {
+            fs::rename(&aof, &removed)?;
+        }
+        file_ops::optional(fs::remove_dir_all(&removed))
+    };
+    if let Err(error) = file_ops::retry(remove) {
         tracing::warn!("'{}' cannot be removed: {error}", aof.display());
     }
 }
@@ -147,8 +154,7 @@ fn restore_share(
         if let Some(own) = select_share(config, &plan, rank, seeds)? {
             tracing::warn!("This node is empty, and restores {url}");
             let dir = Path::new(&config.dir);
-            let summary = restore(reader, &catalog, own, dir)?;
-            File::create(dir.join(RESTORED_DIR).join(AUTOMATIC_MARKER))?;
+            let summary = restore(reader, &catalog, own, dir, Some(AUTOMATIC_MARKER))?;
             summary.skipped.iter().for_each(|error| tracing::warn!("{error}"));
             tracing::warn!("Restored until {}", format_time(summary.until_ms));
         }

@@ -4,6 +4,7 @@
 //! and so never deleted. A request that fails for a passing reason is repeated on its own, so a
 //! transfer keeps its progress.
 
+mod folder;
 mod listing;
 mod upload;
 
@@ -148,7 +149,7 @@ impl BackupStore {
 
     /// When an object was uploaded, by the store's clock. `None` if it does not exist.
     pub(super) fn stored_ms(&self, name: &str) -> Result<Option<u64>, BackupError> {
-        match self.runtime.block_on(self.objects.head(&self.path(name))) {
+        match self.block_on(self.objects.head(&self.path(name))) {
             Err(object_store::Error::NotFound { .. }) => check_folder(&self.url).map(|()| None),
             found => Ok(Some(listing::stored_ms(&found?))),
         }
@@ -159,15 +160,21 @@ impl BackupStore {
         &self,
         ranges: impl Iterator<Item = (ObjectName, Range<u64>)>,
     ) -> Result<Vec<Bytes>, BackupError> {
-        let reads = ranges.map(|(name, range)| async move {
+        let read = |(name, range): (ObjectName, Range<u64>)| async move {
             if range.is_empty() {
                 return Ok(Bytes::new());
             }
             let path = self.path(&name.to_string());
             self.retry(&self.retry_policy, &|| self.objects.get_range(&path, range.clone()).boxed())
                 .await
-        });
-        self.runtime.block_on(try_join_all(reads))
+        };
+        if self.bucket.is_some() {
+            return self.block_on(try_join_all(ranges.map(read)));
+        }
+        let ranges: Vec<_> = ranges.collect();
+        folder::in_parallel(&ranges, &|range| self.block_on(read(range.clone())))
+            .into_iter()
+            .collect()
     }
 
     /// Reads small objects concurrently. `None` for one that does not exist.
@@ -181,18 +188,26 @@ impl BackupStore {
             };
             self.retry(&self.retry_policy, &|| read().boxed()).await
         });
-        self.runtime.block_on(try_join_all(reads))
+        self.block_on(try_join_all(reads))
     }
 
     pub(super) fn delete(&self, names: &[String]) -> Result<(), BackupError> {
         let delete_with = |client: &dyn ObjectStore| {
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
             let deleted = client.delete_stream(stream::iter(paths).boxed());
-            self.runtime.block_on(deleted.try_for_each(|_| ready(Ok(()))))
+            self.block_on(deleted.try_for_each(|_| ready(Ok(()))))
         };
         match (delete_with(&self.objects), &self.bucket) {
             (Err(_), Some([_, one_by_one])) => Ok(delete_with(one_by_one)?),
             (result, _) => Ok(result?),
+        }
+    }
+
+    fn block_on<T>(&self, request: impl Future<Output = T>) -> T {
+        if self.bucket.is_some() {
+            self.runtime.block_on(request)
+        } else {
+            folder::block_on(request)
         }
     }
 

@@ -23,7 +23,7 @@ use super::{
     spool::BackupSpool,
     store::{BackupStore, RETRY_DELAY_MAX, RETRY_DELAY_MIN, StoreUrl},
 };
-use crate::{import::files::unix_ms, os::clock::NodeClock, shared::SharedState};
+use crate::{file_ops, import::files::unix_ms, os::clock::NodeClock, shared::SharedState};
 
 /// The work of one thread. The first two have the numbers of their [`ObjectKind`].
 #[derive(Clone, Copy, Debug)]
@@ -157,7 +157,7 @@ impl SpoolUploader {
         };
         let report_failure = |error: &BackupError, _: Duration| {
             self.state().errors[kind as usize] = Some(error.to_string());
-            self.spool.path(name).exists()
+            !matches!(file_ops::exists(&self.spool.path(name)), Ok(false))
         };
         let report_progress = || self.state().errors[kind as usize] = None;
         let bytes = file.metadata()?.len();
@@ -171,8 +171,9 @@ impl SpoolUploader {
         // 0.1.0 would continue the timeline without updating the mark.
         if kind == ObjectKind::Segment && self.shared.features.version().formats().backup >= 2 {
             self.spool.mark_uploaded(name)?;
+        } else {
+            self.spool.remove(name)?;
         }
-        self.spool.remove(name)?;
         self.record_upload(store, name);
         Ok(())
     }
@@ -200,7 +201,7 @@ impl SpoolUploader {
         let primary_url = self.shared.data_set.record().primary_url;
         // If this node or its primary has used a folder that is missing, its volume is unmounted.
         if let StoreUrl::Folder(path) = &self.url
-            && !self.spool.connected_marker().exists()
+            && !file_ops::exists(&self.spool.connected_marker())?
             && primary_url.as_ref() != Some(&self.shared.config().1.backup.url)
         {
             fs::create_dir_all(path)

@@ -5,7 +5,7 @@
 //! removes the file.
 
 use std::{
-    fs,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{LocalNode, PersistedLog};
 use crate::{
     config::Config,
+    file_ops,
     topology::{
         GroupId, NodeId, SharedUsers, SlotNumber, SlotSet, Topology, TopologyEntry, TopologyNode,
         TopologyProposal,
@@ -47,13 +48,15 @@ impl RestoredNode {
     }
 
     /// The parts that apply to this kind of node, if its restore is unfinished.
-    pub(crate) fn read(config: &Config) -> Option<Self> {
-        let Self { slots, users } =
-            serde_json::from_slice(&fs::read(Self::path(config)).ok()?).ok()?;
-        Some(Self {
+    pub(crate) fn read(config: &Config) -> io::Result<Option<Self>> {
+        let path = Self::path(config);
+        let json =
+            file_ops::read(&path).map_err(|error| file_ops::with_path(&error, "read", &path))?;
+        let stored = json.and_then(|json| serde_json::from_slice(&json).ok());
+        Ok(stored.map(|Self { slots, users }| Self {
             slots: slots.filter(|_| config.cluster.is_enabled),
             users: if config.cluster.shares_users() { users } else { SharedUsers::default() },
-        })
+        }))
     }
 
     /// The log of a single-node cluster with the restored slots.

@@ -29,6 +29,7 @@ use super::{
 use crate::{
     acl,
     config::encoding,
+    file_ops,
     table::names::{RenameError, RenamedCommands},
 };
 
@@ -209,11 +210,10 @@ impl ConfigBuilder {
         }
         // Redis enters `dir` as soon as it reads that line.
         let in_dir = Path::new(&self.config.dir).join(path).to_string_lossy().into_owned();
-        let exists = |paths: &[String]| paths.first().is_some_and(|path| Path::new(path).exists());
-        let paths = match (expand_include(path), expand_include(&in_dir)) {
-            (paths, in_dir) if !exists(&paths) && exists(&in_dir) => in_dir,
-            (paths, _) => paths,
-        };
+        let paths = find_included(path, &in_dir).map_err(|error| ConfigError {
+            source: Some(source.clone()),
+            reason: format!("'{path}' cannot be included: {error}"),
+        })?;
         paths.iter().try_for_each(|path| {
             // An error in the included file points to its own line; a missing file, to the
             // `include` line.
@@ -478,18 +478,38 @@ impl ConfigBuilder {
     }
 }
 
+/// The files of an `include`: those at `path`, or if there are none those at `in_dir`.
+fn find_included(path: &str, in_dir: &str) -> std::io::Result<Vec<String>> {
+    for candidate in [path, in_dir] {
+        let paths = expand_include(candidate)?;
+        if let Some(first) = paths.first()
+            && visible(std::fs::metadata(first))?.is_some()
+        {
+            return Ok(paths);
+        }
+    }
+    expand_include(path)
+}
+
+/// As in a shell, a path that this user may not search matches nothing.
+fn visible<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(None),
+        result => file_ops::optional(result),
+    }
+}
+
 /// Expands the path of an `include`: one file, or all that match a pattern (possibly none), sorted
 /// by name.
-fn expand_include(path: &str) -> Vec<String> {
+fn expand_include(path: &str) -> std::io::Result<Vec<String>> {
     let (directory, pattern) =
         path.rsplit_once('/').map_or((".", path), |(directory, name)| (directory, name));
     if !pattern.contains(['*', '?', '[']) {
-        return vec![path.to_owned()];
+        return Ok(vec![path.to_owned()]);
     }
-    let Ok(entries) = std::fs::read_dir(if directory.is_empty() { "/" } else { directory }) else {
-        return Vec::new();
-    };
-    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let entries = visible(std::fs::read_dir(if directory.is_empty() { "/" } else { directory }))?;
+    let entries = entries.into_iter().flatten().collect::<Result<Vec<_>, _>>()?;
+    let names = entries.iter().filter_map(|entry| entry.file_name().into_string().ok());
     let matches = |name: &String| {
         glob::matches(pattern.as_bytes(), name.as_bytes(), glob::MatchCase::Sensitive)
     };
@@ -497,7 +517,7 @@ fn expand_include(path: &str) -> Vec<String> {
     let mut names: Vec<String> =
         names.filter(|name| !name.starts_with('.') && matches(name)).collect();
     names.compact_sort();
-    names.iter().map(|name| format!("{directory}/{name}")).collect()
+    Ok(names.iter().map(|name| format!("{directory}/{name}")).collect())
 }
 
 #[cfg(test)]

@@ -8,18 +8,12 @@
 //! [`Config::set_auto_value`]) are written as configured. The resulting file is like that of Redis
 //! 7.2, except that users are written only if `requirepass` does not describe them fully.
 //!
-//! [`rewrite_text`] is pure. [`replace_file`] writes a temporary file, syncs it and renames it over
-//! the old one, so that a complete file always exists. It blocks for a few milliseconds, so it runs
-//! in a background job.
+//! [`rewrite_text`] is pure. [`rewrite_file`] replaces the file atomically. It blocks for a few
+//! milliseconds, so it runs in a background job.
 //!
 //! A *row* is a directive's entry in the directive table.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::Path,
-};
+use std::{io, path::Path};
 
 use eagle_resp::words;
 
@@ -32,6 +26,7 @@ use super::{
 use crate::{
     acl::{Acl, selector::quote_words},
     config::encoding::{self, ZeroByte},
+    file_ops,
 };
 
 /// The marker above the lines that a rewrite appends.
@@ -109,11 +104,8 @@ pub fn rewrite_file(config: &Config, include_defaults: bool) -> Result<(), Strin
 
 fn update_file(config: &Config, include_defaults: bool) -> Result<(), RewriteError> {
     let path = Path::new(&config.config_file);
-    let old = match fs::read(path) {
-        // A missing file is recreated.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        old => old.map_err(RewriteError::Io)?,
-    };
+    // A missing file is recreated.
+    let old = file_ops::read(path).map_err(RewriteError::Io)?.unwrap_or_default();
     let mut old = encoding::decode(&old).map_err(RewriteError::Damaged)?.into_owned();
     if include_defaults {
         // A rewrite fills in the value of every directive that the file names.
@@ -121,52 +113,7 @@ fn update_file(config: &Config, include_defaults: bool) -> Result<(), RewriteErr
             old.extend([b"\n", row.name.as_bytes()].concat());
         }
     }
-    replace_file(path, &rewrite_text(&old, config)).map_err(RewriteError::Io)
-}
-
-/// Atomically and durably replaces the file at `path` with `text`.
-///
-/// Each attempt writes a fresh file, so it never relies on data that an earlier one failed to sync.
-///
-/// # Errors
-/// If the file system reports an error. The old file is then unchanged.
-pub fn replace_file(path: &Path, text: &[u8]) -> io::Result<()> {
-    let before = fs::read(path);
-    write_and_rename(path, text)?;
-    // The rename is durable once the directory is synced. A bare file name is in the working
-    // directory.
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let synced = File::open(directory.unwrap_or(Path::new("."))).and_then(|file| file.sync_all());
-    synced.inspect_err(|_| {
-        // The caller continues with the old contents, so the next startup must see them too. If
-        // restoring them also fails, the first error is more useful.
-        drop(before.map_or_else(|_| fs::remove_file(path), |text| write_and_rename(path, &text)));
-    })
-}
-
-/// Writes a temporary file next to `path` and renames it to `path`.
-fn write_and_rename(path: &Path, text: &[u8]) -> io::Result<()> {
-    const MODE: u32 = 0o644;
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temp_path = path.with_file_name(format!("{name}.{}.tmp", std::process::id()));
-    let write = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(MODE)
-            .open(&temp_path)?;
-        if let Ok(old) = fs::metadata(path) {
-            file.set_permissions(old.permissions())?;
-        }
-        file.write_all(text)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, path)
-    };
-    write().inspect_err(|_| {
-        // Removes the partial file. If that also fails, the first error is more useful.
-        drop(fs::remove_file(&temp_path));
-    })
+    file_ops::replace(path, &rewrite_text(&old, config)).map_err(RewriteError::Io)
 }
 
 /// The `user` lines. There are none if an ACL file is used, or if only the default user exists and
@@ -288,6 +235,8 @@ pub(super) fn quote(value: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::{
         super::{file::ConfigBuilder, table::ConfigField},
         *,
@@ -444,27 +393,5 @@ mod tests {
         );
         let changed = config.with_changes(&[(b"maxclients", b"4064")], true).unwrap();
         assert!(rewritten_text("", &changed).ends_with("\nmaxclients 4064\n"));
-    }
-
-    #[test]
-    fn a_file_is_replaced_whole_or_not_at_all() {
-        // The file mode is preserved. On failure, the old file is untouched and no temporary file
-        // remains.
-        use std::os::unix::fs::PermissionsExt as _;
-        let dir = std::env::temp_dir().join(format!("eagle-rewrite-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let path = dir.join("eagle.conf");
-        fs::write(&path, "old").unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        replace_file(&path, b"new").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(replace_file(&dir.join("no/such/folder"), b"x").is_err());
-        // A directory cannot be replaced by a file.
-        let subdir = dir.join("folder");
-        fs::create_dir(&subdir).unwrap();
-        assert!(replace_file(&subdir, b"x").is_err());
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -7,7 +7,10 @@ use super::{
     encoding::{self, ZeroByte},
     rewrite,
 };
-use crate::acl::file::{self, AclFileError, NO_CHANGE_WARNING};
+use crate::{
+    acl::file::{self, AclFileError, NO_CHANGE_WARNING},
+    file_ops,
+};
 
 /// Why the ACL file cannot be loaded. The messages are those of Redis.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +73,7 @@ pub fn save(config: &Config) -> io::Result<()> {
         .into_iter()
         .flat_map(|line| [line, vec![b'\n']].concat())
         .collect();
-    rewrite::replace_file(Path::new(&config.aclfile), &text)
+    file_ops::replace(Path::new(&config.aclfile), &text)
 }
 
 #[cfg(test)]

@@ -64,6 +64,8 @@ pub enum JobTask {
     ChangeLibraries(LibraryChange),
     /// Change the definitions of search indexes with a command, and persist them.
     ChangeIndexDefinitions(OwnedArgs),
+    /// Record that a flush is about to commit, and to drop the index definitions.
+    MarkFlush,
     /// Persist the index definitions after a flush has changed them.
     StoreIndexDefinitions,
     /// Run a slow command on a large JSON document.
@@ -227,7 +229,7 @@ impl Core {
             FanOutKind::Search(_) => return self.on_node_responses(index, result, now),
             FanOutKind::Offload(_) => return self.on_offload_done(index, result, now),
             FanOutKind::Migrate(_) => return self.delete_migrated(index, result, now),
-            _ => return self.commit_flush(index, result, now),
+            _ => return self.on_flush_job_done(index, result, now),
         };
         match result {
             Ok(merge_arg) => (fan_out.merge_arg, fan_out.kind) = (merge_arg, FanOutKind::Reports),

@@ -10,7 +10,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use crate::{config::rewrite::replace_file, replication::primary::SavedBacklog};
+use crate::{file_ops, replication::primary::SavedBacklog};
 
 const FILE_NAME: &str = "eagle.place";
 
@@ -30,12 +30,9 @@ fn modification_times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
 /// since.
 pub(super) fn read_and_remove(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<SavedBacklog> {
     let path = dir.join(FILE_NAME);
-    let text = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-        text => text,
-    };
+    let text = file_ops::read(&path).transpose()?;
     let removed = fs::remove_file(&path)
-        .and_then(|()| fs::File::open(dir)?.sync_all())
+        .and_then(|()| file_ops::sync_dir(dir))
         .and_then(|()| Ok((text?, modification_times(pools)?)));
     match removed {
         Ok((text, mtimes)) => text.strip_prefix(&mtimes[..]).and_then(SavedBacklog::decode),
@@ -50,7 +47,7 @@ pub(super) fn read_and_remove(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<Sa
 pub(super) fn save(dir: &Path, pools: &[(u16, PathBuf)], saved: &SavedBacklog) {
     let path = dir.join(FILE_NAME);
     let written = modification_times(pools)
-        .and_then(|mtimes| replace_file(&path, &[mtimes, saved.encode()].concat()));
+        .and_then(|mtimes| file_ops::replace(&path, &[mtimes, saved.encode()].concat()));
     if let Err(error) = written {
         tracing::warn!("{} cannot be written: {error}. Replicas need a full sync", path.display());
     }

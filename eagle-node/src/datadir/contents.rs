@@ -13,11 +13,12 @@ use eagle_pmem::PoolFile;
 
 use super::{
     functions, index_definitions,
-    pools::{self, pool_error, pool_file_name},
+    pools::{self, on_file, pool_error, pool_file_name},
     snapshot::{dated_snapshots, preserve},
 };
 use crate::{
-    config::{Config, PoolMode, rewrite::replace_file},
+    config::{Config, PoolMode},
+    file_ops,
     import::{
         files::{ImportPlan, TARGET_FILE},
         known_files::{FileFingerprint, KnownFiles},
@@ -39,6 +40,8 @@ pub(crate) const POOLS_FILE: &str = "eagle.pools";
 pub(crate) struct StartupPlan {
     pub(crate) import: Option<ImportPlan>,
     pub(crate) pools: PoolUse,
+    /// A crash has interrupted a flush that drops index definitions, and no import follows.
+    pub(crate) recovers_flush: bool,
     /// That of the directory's data. `None` for a new deployment.
     pub(crate) feature_version: Option<FeatureVersion>,
     /// One sentence for each problem that does not prevent the start.
@@ -52,8 +55,7 @@ pub(crate) struct StartupPlan {
 pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     let (dir, has_persistence) = (Path::new(&config.dir), config.pool != PoolMode::None);
     let feature_file = dir.join(release::state::FILE_NAME);
-    let stored_version = release::state::read_file(&feature_file)
-        .map_err(|error| pools::file_error(&feature_file, &error))?;
+    let stored_version = on_file(&feature_file, release::state::read_file)?;
     let (pools, mut warnings) = (pools::find(config)?, Vec::new());
     let files = if has_persistence { open_complete_set(&pools)? } else { Vec::new() };
     if has_persistence {
@@ -74,7 +76,7 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
             path.display()
         ));
     }
-    if has_persistence && pools.is_empty() && dir.join(POOLS_FILE).exists() {
+    if has_persistence && pools.is_empty() && on_file(&dir.join(POOLS_FILE), file_ops::exists)? {
         warnings.push(format!(
             "The data of the last start, which '{}' records, is not loaded, because its pools are \
              missing: check 'pool-dirs' and their mounts",
@@ -85,7 +87,7 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     let import = ImportPlan::find(config, has_data, has_persistence)
         .map_err(|error| StartError::Import(error.to_string()))?;
     let imports_file = import.as_ref().is_some_and(|plan| !plan.is_sync());
-    if imports_file && are_replaced(&files, &dir.join(TARGET_FILE)) {
+    if imports_file && are_replaced(&files, &dir.join(TARGET_FILE))? {
         return Err(StartError::Pools(format!(
             "The pools in '{}' are not those of its unfinished import: remove 'eagle.importing' to \
              use them.",
@@ -95,7 +97,7 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     let is_emptied = import.as_ref().is_some_and(|plan| plan.path().is_none());
     let pools = if !has_data || imports_file || is_emptied {
         PoolUse::None
-    } else if config.accept_damage || are_replaced(&files, &dir.join(POOLS_FILE)) {
+    } else if config.accept_damage || are_replaced(&files, &dir.join(POOLS_FILE))? {
         PoolUse::Restored
     } else {
         PoolUse::Current
@@ -104,7 +106,9 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     // Without pools, the data of an earlier run is in its snapshot.
     let is_existing = has_data || !has_persistence && imports_file;
     let feature_version = stored_version.or(is_existing.then_some(FeatureVersion::FIRST));
-    Ok(StartupPlan { import, pools, feature_version, warnings })
+    let marker = dir.join(index_definitions::FLUSH_MARKER);
+    let recovers_flush = has_data && import.is_none() && on_file(&marker, file_ops::exists)?;
+    Ok(StartupPlan { import, pools, recovers_flush, feature_version, warnings })
 }
 
 /// The file that names the node's data set.
@@ -113,34 +117,45 @@ pub(crate) fn data_set_path(config: &Config) -> PathBuf {
 }
 
 /// The data set of what a start loads. Call this before pools are created.
-pub(crate) fn open_data_set(config: &Config, plan: &StartupPlan) -> DataSetState {
+pub(crate) fn open_data_set(
+    config: &Config,
+    plan: &StartupPlan,
+) -> Result<DataSetState, StartError> {
     let (path, imported) = (data_set_path(config), plan.import.as_ref().and_then(ImportPlan::path));
-    let read_beside = |file: &Path| DataSetRecord::read(&file.with_file_name(data_set::FILE_NAME));
-    let record = match imported {
-        Some(file) if restored_aof(config).as_deref() == Some(file) => {
-            let modified = |path: &Path| fs::metadata(path).and_then(|it| it.modified()).ok();
+    let is_stored = config.pool != PoolMode::None || !config.backup.url.is_empty();
+    let read = |path: &Path| match on_file(path, DataSetRecord::read) {
+        // This server keeps no such file. It may be that of another user.
+        Err(_) if !is_stored => Ok(None),
+        record => record,
+    };
+    let read_beside = |file: &Path| read(&file.with_file_name(data_set::FILE_NAME));
+    let modified = |path: &Path| on_file(path, |path| fs::metadata(path)?.modified());
+    let restored = || restored_aof(config).map_err(|error| StartError::Import(error.to_string()));
+    let own = read(&path)?;
+    let mut record = match imported {
+        Some(file) if restored()?.as_deref() == Some(file) => {
             // An earlier start has loaded it, and has continued the backup since.
-            let is_outdated = modified(&path) > modified(file)
-                && DataSetRecord::read(&path).is_some_and(|own| own.last_claim.is_some());
-            read_beside(file).filter(|_| !is_outdated)
+            let is_outdated = own.as_ref().is_some_and(|own| own.last_claim.is_some())
+                && modified(&path)? > modified(file)?;
+            read_beside(file)?.filter(|_| !is_outdated)
         }
         None if plan.pools == PoolUse::None => None,
+        _ if own.is_some() => own.clone(),
         // In 0.1.0 the file has no suffix, and the node of a cluster has none at all.
-        _ => DataSetRecord::read(&path)
-            .or_else(|| read_beside(&path).filter(|shared| shared.last_claim.is_none()))
+        _ => read_beside(&path)?
+            .filter(|shared| shared.last_claim.is_none())
             .or_else(|| config.cluster.is_enabled.then(DataSetRecord::default)),
     };
     // The backup may have later writes than a snapshot, which must not supersede them.
-    let is_current = |record: &DataSetRecord| match (imported, record.final_snapshot) {
-        _ if plan.import.as_ref().is_some_and(ImportPlan::is_sync) => true,
-        (Some(file), Some(checksum)) => {
-            FileFingerprint::of(file).is_ok_and(|file| file.tail_checksum == checksum)
-        }
-        _ => true,
-    };
-    let record = record.filter(is_current);
-    let is_stored = config.pool != PoolMode::None || !config.backup.url.is_empty();
-    DataSetState::new(is_stored.then_some(path), record.unwrap_or_else(DataSetRecord::random))
+    if let Some((file, checksum)) = imported.zip(record.as_ref().and_then(|it| it.final_snapshot))
+        && !plan.import.as_ref().is_some_and(ImportPlan::is_sync)
+        && on_file(file, |file| file_ops::optional(FileFingerprint::of(file)))?
+            .is_none_or(|file| file.tail_checksum != checksum)
+    {
+        record = None;
+    }
+    let file = is_stored.then(|| (path, own.unwrap_or_default()));
+    Ok(DataSetState::new(file, record.unwrap_or_else(DataSetRecord::random)))
 }
 
 /// Lets a server without pools keep its data set, if it stops with all writes in its snapshot.
@@ -175,42 +190,42 @@ pub(crate) fn protect_unloaded(
             // This precedes the import's marker, so that a retry never empties other pools.
             (Some(_), Some(seed)) => write_record(&dir.join(TARGET_FILE), seed, 0),
             (Some(_), None) => {}
-            (None, _) => drop(fs::remove_file(dir.join(TARGET_FILE))),
+            (None, _) => file_ops::unlink(&dir.join(TARGET_FILE))?,
         }
         // The snapshots of earlier pools may be all that is left of their data.
         KnownFiles::read(config).replace(&[])?;
     }
     let files = match plan.import {
         // They belong to pools that are missing now, and the import replaces them.
-        Some(_) if new_seed.is_some() && dir.join(POOLS_FILE).exists() => {
+        Some(_) if new_seed.is_some() && file_ops::exists(&dir.join(POOLS_FILE))? => {
             vec![dir.join(functions::FILE_NAME), dir.join(index_definitions::FILE_NAME)]
         }
         None if plan.pools == PoolUse::None && config.replica.primary.is_empty() => {
-            dated_snapshots(config)
+            dated_snapshots(config)?
         }
         _ => Vec::new(),
     };
-    files.iter().filter(|file| file.is_file()).try_for_each(|file| preserve(file))
+    files.iter().try_for_each(|file| if file_ops::is_file(file)? { preserve(file) } else { Ok(()) })
 }
 
+/// A full disk must not stop a start.
 fn write_record(record: &Path, hash_seed: u64, set_version: u64) {
     let text = format!("{hash_seed} {set_version}\n");
     if fs::read_to_string(record).ok().as_ref() != Some(&text)
-        && let Err(error) = replace_file(record, text.as_bytes())
+        && let Err(error) = file_ops::retry(|| file_ops::replace(record, text.as_bytes()))
     {
         tracing::warn!("'{}' cannot be written: {error}", record.display());
     }
 }
 
 /// Whether these pools are other or older ones than a record has.
-fn are_replaced(files: &[PoolFile], record: &Path) -> bool {
-    let text = fs::read_to_string(record).unwrap_or_default();
+fn are_replaced(files: &[PoolFile], record: &Path) -> Result<bool, StartError> {
+    let Some(file) = files.first() else { return Ok(false) };
+    let text = on_file(record, file_ops::read_text)?.unwrap_or_default();
     let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
-    let ([hash_seed, set_version], Some(file)) = (&numbers[..], files.first()) else {
-        return false;
-    };
+    let [hash_seed, set_version] = numbers[..] else { return Ok(false) };
     // A power loss may undo the last step.
-    file.superblock().hash_seed != *hash_seed || file.superblock().set_version + 1 < *set_version
+    Ok(file.superblock().hash_seed != hash_seed || file.superblock().set_version + 1 < set_version)
 }
 
 /// Describes a state of the pools that only a faulty copy can cause, and no crash.
@@ -227,7 +242,7 @@ pub(super) fn find_bad_copy(files: &[PoolFile]) -> Option<String> {
 }
 
 /// Opens pools read-only, if they were created together and each shard has one.
-fn open_complete_set(pools: &[(u16, PathBuf)]) -> Result<Vec<PoolFile>, StartError> {
+pub(super) fn open_complete_set(pools: &[(u16, PathBuf)]) -> Result<Vec<PoolFile>, StartError> {
     let mut files: Vec<PoolFile> = Vec::new();
     for (shard, path) in pools {
         let file = PoolFile::open_read_only(path).map_err(|error| pool_error(path, &error))?;

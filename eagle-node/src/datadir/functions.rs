@@ -6,9 +6,9 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use super::pools::{file_error, read_if_present};
+use super::pools::{file_error, on_file};
 use crate::{
-    config::rewrite,
+    file_ops,
     os::start_error::StartError,
     script::library::{LibraryChange, LibrarySet, RestorePolicy},
     shared::SharedState,
@@ -35,7 +35,7 @@ pub(crate) fn change(
     let before = shared.libraries.load().clone();
     let after = before.apply_change(change).map_err(LibraryChangeError::Invalid)?;
     if let Some(path) = &shared.libraries_file {
-        rewrite::replace_file(path, &after.dump()).map_err(|error| {
+        file_ops::replace(path, &after.dump()).map_err(|error| {
             tracing::warn!(
                 "the libraries of functions could not be written to {}: {error}",
                 path.display()
@@ -67,6 +67,6 @@ pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartErro
 pub(super) fn read(dir: &Path) -> Result<Option<LibrarySet>, StartError> {
     let path = dir.join(FILE_NAME);
     let restore = |payload: Vec<u8>| LibrarySet::default().restore(&payload, RestorePolicy::Flush);
-    let libraries = read_if_present(&path)?.map(restore).transpose();
+    let libraries = on_file(&path, file_ops::read)?.map(restore).transpose();
     libraries.map_err(|reason| file_error(&path, &io::Error::other(reason)))
 }

@@ -11,19 +11,22 @@
 
 use std::{
     convert::Infallible,
+    error::Error,
     io,
     path::Path,
-    sync::{Arc, OnceLock, mpsc},
+    sync::{Arc, OnceLock, atomic::Ordering, mpsc},
 };
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
-use super::pools::{file_error, read_if_present};
+use super::pools::{file_error, on_file};
 use crate::{
+    client::{LoopbackListeners, connection::ServerConnection},
     cluster::{ClusterChangeError, bus::search::NodeQueryError, driver::ClusterHandle},
-    config::rewrite,
     core::jobs::{ClusterChange, NodeRequests},
+    file_ops,
+    import::files::{await_pools, unix_ms},
     os::start_error::StartError,
     shared::{SharedState, published::RcuCell},
     topology::{DefinitionsTooLarge, IndexDefinitions, NodeId, TopologyEntry, TopologyError},
@@ -31,6 +34,8 @@ use crate::{
 
 /// The file's name.
 pub(super) const FILE_NAME: &str = "eagle.search";
+/// Exists while a flush may have removed the keys, but not yet the definitions.
+pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
 #[derive(Debug, thiserror::Error)]
@@ -52,9 +57,13 @@ pub(crate) enum DefinitionChangeError {
     NodeQuery(#[from] NodeQueryError),
 }
 
-fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), DefinitionChangeError> {
+/// Changes the file, if the node has one.
+fn store(
+    shared: &SharedState,
+    write: &dyn Fn(&Path) -> io::Result<()>,
+) -> Result<(), DefinitionChangeError> {
     let Some(path) = &shared.index_definitions_file else { return Ok(()) };
-    rewrite::replace_file(path, &catalog.dump()).map_err(|error| {
+    write(path).map_err(|error| {
         tracing::warn!(
             "the definitions of indexes could not be written to {}: {error}",
             path.display()
@@ -82,7 +91,11 @@ fn changed_catalog(
 /// for its reply.
 pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, DefinitionChangeError> {
     let (after, number) = changed_catalog(shared, args)?;
-    store(shared, &after)?;
+    store(shared, &|path| {
+        // The marker of an earlier flush must not apply to these definitions.
+        file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;
+        file_ops::replace(path, &after.dump())
+    })?;
     let after = Arc::new(after);
     shared
         .index_definitions
@@ -170,10 +183,43 @@ fn query_nodes(
     ))
 }
 
+/// Writes the marker of a flush that is about to commit. A full disk must not prevent the flush:
+/// without the marker, a crash at worst leaves empty indexes.
+pub(crate) fn mark_flush(shared: &SharedState) {
+    // The error is logged.
+    drop(store(shared, &|path| file_ops::replace(&path.with_file_name(FLUSH_MARKER), b"")));
+}
+
 /// Stores the current definitions, after a flush has changed them.
 pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChangeError> {
     let current = shared.index_definitions.load().clone();
-    store(shared, &current).map(|()| 0)
+    // That flush stores them after its commit.
+    if !shared.has_uncommitted_flush.load(Ordering::SeqCst) {
+        store(shared, &|path| {
+            file_ops::replace(path, &current.dump())?;
+            file_ops::unlink(&path.with_file_name(FLUSH_MARKER))
+        })?;
+    }
+    Ok(0)
+}
+
+/// Ends the loading of a start that has found the marker. The flush has committed if database 0,
+/// which has all documents, is empty. Then it is repeated, which drops the definitions.
+pub(crate) fn recover_flush(
+    listeners: &LoopbackListeners,
+    shared: &SharedState,
+) -> Result<(), Box<dyn Error>> {
+    await_pools(listeners, shared)?;
+    let mut own = ServerConnection::loopback(listeners.connect(0)?);
+    if own.call_for_line(&[b"DBSIZE"])? == ":0" {
+        let reply = own.call_for_line(&[b"FLUSHDB"])?;
+        if let Some(line) = reply.strip_prefix('-') {
+            return Err(format!("An interrupted flush cannot be completed: {line}").into());
+        }
+    }
+    store(shared, &|path| file_ops::remove(&path.with_file_name(FLUSH_MARKER)))?;
+    shared.loading.end_import(shared.loading.keys(), unix_ms());
+    Ok(())
 }
 
 /// Loads the definitions from a directory, and stores them there from now on.
@@ -191,6 +237,7 @@ pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartErro
 /// The definitions in a directory, if it has the file.
 pub(super) fn read(dir: &Path) -> Result<Option<IndexCatalog>, StartError> {
     let path = dir.join(FILE_NAME);
-    let catalog = read_if_present(&path)?.map(|bytes| IndexCatalog::load(&bytes)).transpose();
+    let catalog =
+        on_file(&path, file_ops::read)?.map(|bytes| IndexCatalog::load(&bytes)).transpose();
     catalog.map_err(|reason| file_error(&path, &io::Error::other(reason)))
 }

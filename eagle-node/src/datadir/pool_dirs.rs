@@ -11,6 +11,7 @@ use eagle_pmem::DaxMode;
 
 use crate::{
     config::{Config, PoolMode},
+    file_ops,
     os::device::BlockDevice,
 };
 
@@ -72,7 +73,7 @@ pub(crate) fn choose(
 pub(crate) fn dax_mode(mode: PoolMode, dir: &Path) -> Option<DaxMode> {
     match mode {
         PoolMode::None | PoolMode::File => None,
-        PoolMode::Auto | PoolMode::Dax => eagle_pmem::probe_dax(dir).ok()?,
+        PoolMode::Auto | PoolMode::Dax => file_ops::retry(|| eagle_pmem::probe_dax(dir)).ok()?,
         PoolMode::DaxEmulated => Some(DaxMode::emulated()),
     }
 }

@@ -10,6 +10,7 @@
 //!   DIR/shard-00.search  its saved search indexes
 //!   DIR/eagle.functions  function libraries
 //!   DIR/eagle.search     search index definitions
+//!   DIR/eagle.flushing   exists while a flush drops them
 //!   DIR/eagle.place      after a clean shutdown, the replication ID, offset and backlog
 //!   DIR/eagle.resume     on a replica, the position from which it resumes after a crash
 //!   DIR/eagle.damaged    the keys that were damaged on the server from which the data has come
@@ -59,6 +60,7 @@ use super::{
 use crate::{
     cluster::failover::position_file::PoolsAtStartup,
     config::{Config, PoolMode},
+    file_ops,
     os::start_error::StartError,
     replication::primary::SavedBacklog,
     shared::colocation::KeyColocation,
@@ -126,7 +128,7 @@ impl Pool {
             }
         }
         if !shard.was_restored_from_checkpoint() {
-            if path.exists() && !accept_damage {
+            if matches!(file_ops::exists(&path), Ok(true)) && !accept_damage {
                 tracing::warn!(
                     "{} is damaged, or does not fit the pool. It is removed, and this start reads \
                      the whole pool",
@@ -216,14 +218,18 @@ impl PoolSet {
         let existing_pools = find_in_dirs(&dirs)?;
         // Done before any pool is changed.
         let saved_backlog = backlog_file::read_and_remove(&dir, &existing_pools);
-        let shutdown_counts = ShutdownCounts::read(&dir, &dirs);
+        let shutdown_counts = ShutdownCounts::read(&dir, &dirs)?;
         let is_unsafe =
             shutdown_counts.unsafe_shutdown().inspect(|it| tracing::warn!("{it}")).is_some();
         let saved_backlog = saved_backlog.filter(|_| !is_unsafe);
         let mut modes = dirs.iter().filter_map(|dir| pool_dirs::dax_mode(config.pool, dir));
         let is_unprotected =
             config.cluster.has_control_plane() && modes.any(|mode| !mode.protection.is_durable());
-        let at_startup = PoolsAtStartup::inspect(&existing_pools, is_unprotected, is_unsafe);
+        let at_startup = existing_pools.first().map(|(_, first)| {
+            PoolsAtStartup::inspect(&open(first)?, &existing_pools, is_unprotected, is_unsafe)
+                .map_err(|error| file_error(&dir, &error))
+        });
+        let at_startup = at_startup.transpose()?;
         for (_, path) in &existing_pools {
             let bytes = stage::recover(path, config.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
@@ -353,7 +359,7 @@ impl PoolSet {
             return self.create(numa_nodes, params);
         }
         // It can only be that of other pools.
-        let _ = fs::remove_file(self.dir.join(CREATING_MARKER));
+        on_file(&self.dir.join(CREATING_MARKER), file_ops::unlink)?;
         let files = self.existing_pools.iter().map(|(_, path)| open(path));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
         // Only `accept-damage` gets this far with such pools. From now on they are one set.
@@ -396,14 +402,10 @@ impl PoolSet {
             paths.iter().try_for_each(|path| check_dax(path.parent().unwrap_or(Path::new("."))))?;
         }
         let creating = self.dir.join(CREATING_MARKER);
-        let sync_dir = || File::open(&self.dir).and_then(|dir| dir.sync_all());
         let mut path_list = format!("{SEED_PREFIX}{}\0", params.hash_seed).into_bytes();
         path_list
             .extend(paths.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"].concat()));
-        File::create(&creating)
-            .and_then(|mut file| file.write_all(&path_list).and_then(|()| file.sync_all()))
-            .and_then(|()| sync_dir())
-            .map_err(|error| file_error(&creating, &error))?;
+        on_file(&creating, |path| file_ops::replace(path, &path_list))?;
         let boot_id = boot_id();
         let mut pools = Vec::new();
         for (shard, path) in (0..shards).zip(paths) {
@@ -426,16 +428,13 @@ impl PoolSet {
                 PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
             pools.push(Pool { file, growth_file: reopen(&path)? });
         }
-        fs::remove_file(&creating)
-            .and_then(|()| sync_dir())
-            .map_err(|error| file_error(&creating, &error))?;
+        on_file(&creating, file_ops::remove)?;
         Ok(pools)
     }
 }
 
 fn sync_dirs(dirs: &[PathBuf]) -> Result<(), StartError> {
-    let sync = |dir| File::open(dir)?.sync_all();
-    dirs.iter().try_for_each(|dir| sync(dir).map_err(|error| file_error(dir, &error)))
+    dirs.iter().try_for_each(|dir| on_file(dir, file_ops::sync_dir))
 }
 
 fn write_superblocks(
@@ -454,26 +453,33 @@ fn write_superblocks(
 /// of the directory has the paths of the original, and by seed, because that start may have missed
 /// existing pools.
 fn unused_pools(dir: &Path, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, StartError> {
-    let list = read_if_present(&dir.join(CREATING_MARKER))?.unwrap_or_default();
+    let list = on_file(&dir.join(CREATING_MARKER), file_ops::read)?.unwrap_or_default();
     let is_listed = |path: &PathBuf| {
         let mut listed = list.split(|byte| *byte == 0).map(OsStr::from_bytes).map(Path::new);
         listed.any(|listed| listed.file_name() == path.file_name())
     };
     let seed = list.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(SEED_PREFIX.as_bytes()));
-    let is_new = |path: &PathBuf| match (seed, PoolFile::open_read_only(path)) {
-        (Some(seed), Ok(file)) => file.superblock().hash_seed.to_string().as_bytes() == seed,
-        _ => true,
-    };
-    let found = find_in_dirs(dirs)?.into_iter().map(|(_, path)| path);
-    Ok(found.filter(is_listed).filter(is_new).collect())
+    let mut unused = Vec::new();
+    for path in find_in_dirs(dirs)?.into_iter().map(|(_, path)| path).filter(is_listed) {
+        let is_new = match seed {
+            Some(seed) => {
+                let file =
+                    PoolFile::open_read_only(&path).map_err(|error| pool_error(&path, &error))?;
+                file.superblock().hash_seed.to_string().as_bytes() == seed
+            }
+            None => true,
+        };
+        unused.extend(is_new.then_some(path));
+    }
+    Ok(unused)
 }
 
-/// Reads a file that need not exist.
-pub(super) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        bytes => bytes.map(Some).map_err(|error| file_error(path, &error)),
-    }
+/// Performs a file operation whose failure prevents the start.
+pub(crate) fn on_file<T>(
+    path: &Path,
+    operation: impl FnOnce(&Path) -> io::Result<T>,
+) -> Result<T, StartError> {
+    operation(path).map_err(|error| file_error(path, &error))
 }
 
 pub(crate) fn pool_file_name(shard: u16) -> String {
@@ -553,10 +559,8 @@ fn check_dax(dir: &Path) -> Result<(), StartError> {
 /// without writing to it. Returns `None` if no server ever ran there.
 pub(crate) fn lock_shared(dir: &Path) -> Result<Option<File>, StartError> {
     let path = dir.join(LOCK_FILE);
-    let file = match File::open(&path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(file_error(&path, &error)),
+    let Some(file) = on_file(&path, |path| file_ops::optional(File::open(path)))? else {
+        return Ok(None);
     };
     match file.try_lock_shared() {
         Ok(()) => Ok(Some(file)),
@@ -740,7 +744,7 @@ mod tests {
         let directory = lock_pools(&dir.0);
         assert_eq!(directory.shard_count(0).unwrap(), None);
         assert!(directory.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| pool.file.is_new()));
-        assert!(!dir.0.join(CREATING_MARKER).exists());
+        assert!(!dir.0.join(CREATING_MARKER).try_exists().unwrap());
     }
 
     #[test]
@@ -755,7 +759,10 @@ mod tests {
         let config = |dirs| Config { pool_dirs: names(dirs), ..config(&dir.0, PoolMode::File) };
         let pools = PoolSet::lock_dirs(&config([&one, &two])).unwrap().unwrap();
         assert_eq!(pools.open(&[None; 2], PARAMS).unwrap().len(), 2);
-        assert!(one.0.join(pool_file_name(0)).exists() && two.0.join(pool_file_name(1)).exists());
+        assert!(
+            one.0.join(pool_file_name(0)).try_exists().unwrap()
+                && two.0.join(pool_file_name(1)).try_exists().unwrap()
+        );
         let other = TempDirectory::new("another");
         let refused = Config { pool_dirs: names([&two, &two]), ..config([&one, &two]) };
         let refused = error_text(PoolSet::lock_dirs(&Config {

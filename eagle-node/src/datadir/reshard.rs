@@ -31,11 +31,14 @@ use eagle_shard::{
 };
 
 use super::{
-    pools::{checkpoint_path, file_error, pool_error, read_if_present},
+    contents::open_complete_set,
+    pools::{checkpoint_path, file_error, on_file, pool_error},
     search_indexes::index_path,
     transactions::UnresolvedTransactions,
 };
-use crate::{log::pluralize, os::start_error::StartError, shared::colocation::KeyColocation};
+use crate::{
+    file_ops, log::pluralize, os::start_error::StartError, shared::colocation::KeyColocation,
+};
 
 /// The marker that exists once the new pools are complete.
 const MARKER_FILE: &str = "eagle.dealt";
@@ -99,19 +102,22 @@ pub(super) fn recover_interrupted(dir: &Path, directories: &[PathBuf]) -> Result
 
 /// The current paths of the new pools, if they are complete and not all installed.
 pub(super) fn finished_pools(dir: &Path) -> Result<Option<Vec<PathBuf>>, StartError> {
-    Ok(read_marker(dir)?.map(|text| new_pools(&text).collect()))
+    read_marker(dir)?.map(|text| new_pools(&text)).transpose()
 }
 
-fn new_pools(marker: &str) -> impl Iterator<Item = PathBuf> {
+fn new_pools(marker: &str) -> Result<Vec<PathBuf>, StartError> {
     let paths = marker.lines().filter_map(|line| line.strip_prefix('+')).map(PathBuf::from);
-    paths.map(|path| Some(temp_path(&path)).filter(|temp| temp.exists()).unwrap_or(path))
+    let locate = |path: PathBuf| {
+        let temp = temp_path(&path);
+        Ok(if on_file(&temp, file_ops::exists)? { temp } else { path })
+    };
+    paths.map(locate).collect()
 }
 
 /// Reads the marker. In a directory that was copied or moved, it has the paths of the original,
 /// which are replaced.
 fn read_marker(dir: &Path) -> Result<Option<String>, StartError> {
-    let Some(bytes) = read_if_present(&dir.join(MARKER_FILE))? else { return Ok(None) };
-    let text = String::from_utf8_lossy(&bytes).into_owned();
+    let Some(text) = on_file(&dir.join(MARKER_FILE), file_ops::read_text)? else { return Ok(None) };
     let parent = |line: &str| Some(line.get(1..)?.rsplit_once('/')?.0.to_owned());
     let original = text.lines().next().and_then(parent);
     let is_one_directory = text.lines().all(|line| parent(line) == original);
@@ -119,7 +125,10 @@ fn read_marker(dir: &Path) -> Result<Option<String>, StartError> {
         Some(format!("{}{}/{}\n", line.get(..1)?, dir.display(), line.rsplit_once('/')?.1))
     };
     let relocated: String = text.lines().filter_map(relocate).collect();
-    let is_here = is_one_directory && new_pools(&relocated).all(|path| path.exists());
+    let mut is_here = is_one_directory;
+    for path in new_pools(&relocated)? {
+        is_here &= on_file(&path, file_ops::exists)?;
+    }
     Ok(Some(if is_here { relocated } else { text }))
 }
 
@@ -162,7 +171,7 @@ impl ReshardJob<'_> {
                 .iter()
                 .map(|path| format!("+{}\n", path.display()))
                 .collect::<String>();
-        write_marker(self.dir, &text)?;
+        on_file(&self.dir.join(MARKER_FILE), |path| file_ops::replace(path, text.as_bytes()))?;
         install_new_pools(self.dir, text.lines().map(PathBuf::from).collect())?;
         tracing::warn!(
             "Moved {} to {} in {:.1} s",
@@ -339,9 +348,11 @@ impl TargetPool {
 fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> {
     let lines: Vec<String> =
         lines.into_iter().map(|line| line.to_string_lossy().into_owned()).collect();
+    // No old pool is replaced or removed unless all new ones are there.
+    open_complete_set(&(0..).zip(new_pools(&lines.join("\n"))?).collect::<Vec<_>>())?;
     for path in lines.iter().filter_map(|line| line.strip_prefix('+')).map(Path::new) {
         let from = temp_path(path);
-        if from.exists() {
+        if on_file(&from, file_ops::exists)? {
             remove(&checkpoint_path(path))?;
             remove(&index_path(path))?;
             fs::rename(&from, path).map_err(|error| file_error(path, &error))?;
@@ -361,27 +372,12 @@ fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> 
     sync_parent(&dir.join(MARKER_FILE))
 }
 
-fn write_marker(dir: &Path, text: &str) -> Result<(), StartError> {
-    let (path, unfinished) = (dir.join(MARKER_FILE), dir.join(MARKER_FILE).with_extension("new"));
-    fs::write(&unfinished, text)
-        .and_then(|()| File::open(&unfinished)?.sync_all())
-        .and_then(|()| fs::rename(&unfinished, &path))
-        .map_err(|error| file_error(&path, &error))?;
-    sync_parent(&path)
-}
-
 fn remove(path: &Path) -> Result<(), StartError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file_error(path, &error)),
-        _ => Ok(()),
-    }
+    on_file(path, file_ops::unlink)
 }
 
 fn sync_parent(path: &Path) -> Result<(), StartError> {
-    let directory = path.parent().unwrap_or(Path::new("."));
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(|error| file_error(directory, &error))
+    on_file(file_ops::directory_of(path), file_ops::sync_dir)
 }
 
 /// The temporary path of a new pool.

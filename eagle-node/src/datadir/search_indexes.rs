@@ -11,6 +11,8 @@ use std::{
 
 use eagle_shard::shard::Shard;
 
+use crate::file_ops;
+
 /// Indexes up to this size are saved at shutdown even if they have not changed, because the log
 /// may have.
 const ALWAYS_SAVED_BYTES: u64 = 256 << 20;
@@ -46,7 +48,7 @@ pub(crate) fn restore(shard: &mut Shard, core: u16, accept_damage: bool) {
     let Some(pool) = shard.pool_file().map(|pool| pool.path().to_owned()) else { return };
     let _ = fs::remove_file(unfinished_index_path(&pool));
     let path = index_path(&pool);
-    let Ok(file) = File::open(&path) else { return };
+    let Ok(file) = file_ops::retry(|| File::open(&path)) else { return };
     let Some(loader) = shard.restore_indexes(file) else {
         // It is `Some` if the shard has any index.
         if shard.unsaved_indexes().is_some() {
@@ -62,7 +64,9 @@ pub(crate) fn restore(shard: &mut Shard, core: u16, accept_damage: bool) {
         // Keys may be lost without a trace in the log, which no later start could tell.
         shard.distrust_saved_indexes();
         shard.forget_index_file();
-        let _ = fs::remove_file(&path);
+        if let Err(error) = file_ops::retry(|| file_ops::unlink(&path)) {
+            tracing::error!("Remove {} before the next start: {error}", path.display());
+        }
     }
     let load = move || {
         let started = Instant::now();

@@ -17,6 +17,7 @@ use std::{
 use super::{contents::POOLS_FILE, functions, index_definitions, pools};
 use crate::{
     config::{Config, PoolMode},
+    file_ops,
     import::{FULL_SYNC_MARKER, files::write_import_marker},
     os::{start_error::StartError, threads::spawn_named},
     shared::{SharedState, status::missing_keys},
@@ -51,11 +52,16 @@ pub(crate) fn move_pools(
     requested: Option<PoolReplacement>,
 ) -> Result<(), StartError> {
     let home = Path::new(&config.dir);
-    let mut all = [PoolReplacement::FullSync, PoolReplacement::Restore].into_iter();
-    let replacement = requested.or_else(|| all.find(|it| it.marker_in(home).exists()));
-    let Some(replacement) = replacement.filter(|_| config.pool != PoolMode::None) else {
+    if config.pool == PoolMode::None {
         return Ok(());
-    };
+    }
+    let mut replacement = requested;
+    for begun in [PoolReplacement::FullSync, PoolReplacement::Restore] {
+        if pools::on_file(&begun.marker_in(home), file_ops::exists)? {
+            replacement.get_or_insert(begun);
+        }
+    }
+    let Some(replacement) = replacement else { return Ok(()) };
     let dirs = pools::all_dirs(config)?;
     let _locks = dirs.iter().map(|dir| pools::lock(dir)).collect::<Result<Vec<_>, _>>()?;
     move_files(home, &dirs, replacement)
@@ -73,8 +79,8 @@ pub(crate) fn move_member(config: &Config) -> Result<(), StartError> {
 
 fn move_files(home: &Path, dirs: &[PathBuf], replacement: PoolReplacement) -> io::Result<()> {
     let sync = |dir: &Path| {
-        File::open(replacement.folder_in(dir))?.sync_all()?;
-        File::open(dir)?.sync_all()
+        file_ops::sync_dir(&replacement.folder_in(dir))?;
+        file_ops::sync_dir(dir)
     };
     dirs.iter().try_for_each(|dir| fs::create_dir_all(replacement.folder_in(dir)))?;
     File::create(replacement.marker_in(home))?;
@@ -90,7 +96,7 @@ fn move_files(home: &Path, dirs: &[PathBuf], replacement: PoolReplacement) -> io
     }
     if replacement == PoolReplacement::Restore {
         dirs.iter().rev().try_for_each(|dir| fs::remove_dir_all(replacement.folder_in(dir)))?;
-        return File::open(home)?.sync_all();
+        return file_ops::sync_dir(home);
     }
     // Otherwise the start would import an old snapshot.
     write_import_marker(home, &format!("{FULL_SYNC_MARKER}the group")).map_err(io::Error::other)?;
@@ -114,7 +120,9 @@ fn belongs_to_pools(name: &str) -> bool {
 pub(crate) fn delete_when_replaced(shared: &Arc<SharedState>) {
     let dirs = pools::all_dirs(&shared.config().1).unwrap_or_default();
     let folders = dirs.iter().map(|dir| PoolReplacement::FullSync.folder_in(dir));
-    let folders: Vec<PathBuf> = folders.filter(|folder| folder.exists()).collect();
+    // After an error, the next start deletes them.
+    let folders: Vec<PathBuf> =
+        folders.filter(|folder| matches!(file_ops::exists(folder), Ok(true))).collect();
     if folders.is_empty() || shared.cluster.view().is_none() {
         return;
     }

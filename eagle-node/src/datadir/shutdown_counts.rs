@@ -6,11 +6,11 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
 };
 
-use crate::config::rewrite::replace_file;
+use super::pools::on_file;
+use crate::{file_ops, os::start_error::StartError};
 
 const FILE_NAME: &str = "eagle.shutdowns";
 
@@ -24,14 +24,15 @@ pub(crate) struct ShutdownCounts {
 
 impl ShutdownCounts {
     /// Reads the counts of `dirs`, and the file in the node's directory.
-    pub(crate) fn read(dir: &Path, dirs: &[PathBuf]) -> Self {
+    pub(crate) fn read(dir: &Path, dirs: &[PathBuf]) -> Result<Self, StartError> {
         let count = |dir: &PathBuf| {
             Some((dir.display().to_string(), eagle_pmem::unsafe_shutdown_count(dir)?))
         };
         let path = dir.join(FILE_NAME);
-        let recorded = fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let recorded =
+            on_file(&path, file_ops::read)?.and_then(|text| serde_json::from_slice(&text).ok());
         let current = dirs.iter().filter_map(count).collect();
-        Self { path, current, recorded: recorded.unwrap_or_default() }
+        Ok(Self { path, current, recorded: recorded.unwrap_or_default() })
     }
 
     /// The highest count. Directories may share their modules.
@@ -54,7 +55,7 @@ impl ShutdownCounts {
     pub(crate) fn store(&self) {
         let text = serde_json::to_vec(&self.current).expect("plain data");
         if self.current != self.recorded
-            && let Err(error) = replace_file(&self.path, &text)
+            && let Err(error) = file_ops::retry(|| file_ops::replace(&self.path, &text))
         {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
         }

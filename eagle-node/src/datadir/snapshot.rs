@@ -43,6 +43,7 @@ use eagle_shard::{
 use crate::{
     config::Config,
     core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
+    file_ops::{self, with_path},
     import::source::{incomplete_snapshot_path, loadable_files, redis_aof, snapshot_paths},
     origin::CoreId,
     os::temp_file,
@@ -403,7 +404,8 @@ impl SnapshotWriter {
             .rdb_target()
             .or_else(|| RdbTarget::of_snapshot(File::open(loadable_files(config).first()?).ok()?));
         let written = File::create(&temp).and_then(|file| {
-            if let Ok(replaced) = fs::metadata(&final_path).or_else(|_| fs::metadata(alias)) {
+            let of_alias = || file_ops::retry(|| fs::metadata(&alias)).ok();
+            if let Some(replaced) = file_ops::metadata(&final_path)?.or_else(of_alias) {
                 // A backup job of another user may read it. Some file systems have no permissions.
                 let _ = file.set_permissions(replaced.permissions());
             }
@@ -431,7 +433,7 @@ impl SnapshotWriter {
             // It must neither replace the last whole snapshot, nor pass for one.
             let path = incomplete_snapshot_path(config);
             fs::rename(&temp, &path)?;
-            File::open(install::directory_of(&path))?.sync_all()?;
+            file_ops::sync_dir(file_ops::directory_of(&path))?;
             Err(io::Error::other(format!("{key}. The other keys are in {}", path.display())))
         });
         if target.is_none() && written.as_ref().is_ok_and(|it| it.listpack_form.is_some()) {
@@ -603,13 +605,9 @@ fn create_snapshot_dir(config: &Config, is_full_sync: bool) -> io::Result<&Path>
     let directory = Path::new(&config.snapshot_dir);
     match fs::create_dir_all(directory) {
         Ok(()) => Ok(directory),
-        Err(error) if is_full_sync && temp_file::is_read_only(&error) => Ok(Path::new(&config.dir)),
+        Err(error) if is_full_sync && file_ops::is_read_only(&error) => Ok(Path::new(&config.dir)),
         Err(error) => Err(with_path(&error, "create the directory", directory)),
     }
-}
-
-fn with_path(error: &io::Error, doing: &str, path: &Path) -> io::Error {
-    io::Error::new(error.kind(), format!("cannot {doing} {}: {error}", path.display()))
 }
 
 fn unix_ms() -> u64 {

@@ -18,7 +18,8 @@ use std::{
 };
 
 use crate::{
-    config::{Config, PoolMode, rewrite::replace_file},
+    config::{Config, PoolMode},
+    file_ops,
     import::{files::unix_ms, source::snapshot_paths},
     os::threads::spawn_named,
     shared::{
@@ -49,7 +50,10 @@ impl StatusRecorder {
         let config = shared.config().1;
         let path =
             (config.pool != PoolMode::None).then(|| Path::new(&config.dir).join(EVENTS_FILE));
-        let bytes = path.as_ref().and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let bytes = path
+            .as_ref()
+            .and_then(|path| file_ops::retry(|| fs::read(path)).ok())
+            .unwrap_or_default();
         let saved: Vec<RecentEvent> = serde_json::from_slice(&bytes).unwrap_or_default();
         let events = &shared.status.events;
         saved.iter().for_each(|event| events.record(event.kind, event.unix_ms, &event.text));
@@ -101,7 +105,7 @@ impl EventsFile {
 /// A full disk has no space for a second file. If overwriting fails too, the next start has no
 /// events, which is better than a false report of a crash.
 fn write_events(path: &Path, json: &[u8]) -> io::Result<()> {
-    replace_file(path, json).or_else(|error| match error.kind() {
+    file_ops::replace(path, json).or_else(|error| match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => fs::write(path, json),
         _ => Err(error),
     })

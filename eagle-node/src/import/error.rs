@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eagle_shard::rdb::snapshot::RdbError;
+use eagle_shard::rdb::snapshot::{RdbError, RdbErrorKind};
 
 use super::refused::RefusedData;
 use crate::client::{pipeline::PipelineError, request_parser::InvalidRequest};
@@ -64,6 +64,17 @@ pub(crate) enum ImportError {
 impl ImportError {
     pub(super) fn unreadable(path: &Path, error: io::Error) -> Self {
         Self::Unreadable { path: path.to_path_buf(), error }
+    }
+
+    /// Whether a system call has failed, so that the file itself may be sound.
+    pub(crate) fn may_be_transient(&self) -> bool {
+        match self {
+            Self::Snapshot { error: SnapshotLoadError::Invalid(error), .. } => {
+                matches!(error.reason, RdbErrorKind::Unreadable(_))
+            }
+            Self::Unreadable { .. } | Self::MarkerNotRemoved { .. } => true,
+            _ => false,
+        }
     }
 }
 

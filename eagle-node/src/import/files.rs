@@ -12,8 +12,7 @@
 //! (`LoopbackListeners`, `ShardedLoader`). A replica's full sync uses the same marker.
 
 use std::{
-    fs::{self, File},
-    io,
+    fs,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -23,12 +22,13 @@ use super::{
     error::ImportError,
     known_files::KnownFiles,
     rdb::{self, LoadOptions, LoadSummary},
-    source::{ImportSource, PoolUse, loadable_files, restored_aof, unloaded_warnings},
+    source::{ImportSource, PoolUse, exists, loadable_files, restored_aof, unloaded_warnings},
     sync_files::{REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data},
 };
 use crate::{
-    client::{LoopbackListeners, sharded_loader::ShardedLoader},
+    client::{LoopbackListeners, connection::STOP_POLL_INTERVAL, sharded_loader::ShardedLoader},
     config::Config,
+    file_ops,
     log::pluralize,
     shared::{SharedState, loading::LoadingProgress, replication::data_set},
 };
@@ -55,39 +55,58 @@ pub(crate) struct ImportPlan {
 /// The contents of the marker in a directory, if it exists.
 fn read_import_marker(dir: &Path) -> Result<Option<String>, ImportError> {
     let path = dir.join(MARKER_FILE);
-    match fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => text.map(Some).map_err(|error| ImportError::unreadable(&path, error)),
-    }
+    file_ops::optional(fs::read_to_string(&path))
+        .map_err(|error| ImportError::unreadable(&path, error))
 }
 
 /// Durably marks the pools as incomplete until [`remove_import_marker`].
 pub(crate) fn write_import_marker(dir: &Path, text: &str) -> Result<(), ImportError> {
     let path = dir.join(MARKER_FILE);
     // An empty marker would make the next start delete the data, and load nothing.
-    crate::config::rewrite::replace_file(&path, text.as_bytes())
+    file_ops::replace(&path, text.as_bytes())
         .map_err(|error| ImportError::MarkerNotWritten { path, error })
 }
 
 /// Whether the next start would repeat an import.
-pub(crate) fn has_import_marker(dir: &Path) -> bool {
-    dir.join(MARKER_FILE).exists()
+pub(crate) fn has_import_marker(dir: &Path) -> Result<bool, ImportError> {
+    exists(&dir.join(MARKER_FILE))
 }
 
 /// Removes the marker, once the pools durably hold all data.
-pub(crate) fn remove_import_marker(dir: &Path) -> Result<(), ImportError> {
-    let _ = fs::remove_file(dir.join(TARGET_FILE));
-    let removed = match fs::remove_file(dir.join(MARKER_FILE)) {
-        // An earlier attempt may have removed it without syncing the directory.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    };
-    let failed = |error| ImportError::MarkerNotRemoved { path: dir.join(MARKER_FILE), error };
-    removed.and_then(|()| sync_directory(dir)).map_err(failed)
+fn remove_import_marker(dir: &Path) -> Result<(), ImportError> {
+    let path = dir.join(MARKER_FILE);
+    file_ops::unlink(&dir.join(TARGET_FILE))
+        .and_then(|()| file_ops::remove(&path))
+        .map_err(|error| ImportError::MarkerNotRemoved { path, error })
 }
 
-fn sync_directory(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+/// The same on a running node, until it succeeds or the node shuts down. Clients may only write
+/// after this, because a start that finds the marker deletes their writes too.
+pub(crate) fn await_marker_removal(
+    dir: &Path,
+    listeners: &LoopbackListeners,
+) -> Result<(), ImportError> {
+    loop {
+        match remove_import_marker(dir) {
+            Err(reason) if !listeners.is_closed() => tracing::error!("{reason}"),
+            result => return result,
+        }
+        std::thread::sleep(STOP_POLL_INTERVAL);
+    }
+}
+
+/// Waits until all cores have loaded their pools.
+pub(crate) fn await_pools(
+    listeners: &LoopbackListeners,
+    shared: &SharedState,
+) -> Result<(), ImportError> {
+    while !shared.loading.are_pools_loaded() {
+        if listeners.is_closed() {
+            return Err(ImportError::ShuttingDown);
+        }
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    Ok(())
 }
 
 /// The current Unix time in milliseconds.
@@ -97,16 +116,20 @@ pub(crate) fn unix_ms() -> u64 {
 }
 
 /// The source that finishes a replica's full sync or rewind, if the marker is of one.
-fn interrupted_sync(dir: &Path, marker: &str, has_data: bool) -> Option<ImportSource> {
+fn interrupted_sync(
+    dir: &Path,
+    marker: &str,
+    has_data: bool,
+) -> Result<Option<ImportSource>, ImportError> {
     let (file, names_file) = (dir.join(SNAPSHOT_FILE), Path::new(marker).ends_with(SNAPSHOT_FILE));
-    if marker == REWIND_MARKER && has_data && file.exists() {
+    Ok(if marker == REWIND_MARKER && has_data && exists(&file)? {
         Some(ImportSource::Rewind(file))
-    } else if names_file && file.exists() {
+    } else if names_file && exists(&file)? {
         Some(ImportSource::Snapshot(file))
     } else {
         (names_file || marker.starts_with(super::FULL_SYNC_MARKER))
             .then(|| ImportSource::Missing(marker.into()))
-    }
+    })
 }
 
 impl ImportPlan {
@@ -126,7 +149,8 @@ impl ImportPlan {
             let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
             Self { source, is_retry, is_sync, interrupted, has_persistence }
         };
-        if let Some(source) = marker.as_ref().and_then(|text| interrupted_sync(dir, text, has_data))
+        if let Some(text) = &marker
+            && let Some(source) = interrupted_sync(dir, text, has_data)?
         {
             return Ok(Some(plan(source, true)));
         }
@@ -134,10 +158,13 @@ impl ImportPlan {
             return Ok(None);
         }
         // A restore precedes `load-snapshot`, unless an earlier start has loaded it.
-        let is_restored = restored_aof(config).is_some_and(|aof| match &marker {
-            Some(text) => dir.join(text) == aof,
-            None => config.backup.restores_if_empty || !dir.join(data_set::FILE_NAME).exists(),
-        });
+        let is_restored = match (restored_aof(config)?, &marker) {
+            (None, _) => false,
+            (Some(aof), Some(text)) => dir.join(text) == aof,
+            (Some(_), None) => {
+                config.backup.restores_if_empty || !exists(&dir.join(data_set::FILE_NAME))?
+            }
+        };
         let source = if !config.import.snapshot.is_empty() && !is_restored {
             let path = dir.join(&config.import.snapshot);
             Some(ImportSource::at(path.clone())?.ok_or(ImportError::MissingSnapshot { path })?)
@@ -260,12 +287,7 @@ impl ImportPlan {
     ) -> Result<(), ImportError> {
         // The first of the pair is the configuration's version.
         let config = shared.config().1;
-        while !shared.loading.are_pools_loaded() {
-            if listeners.is_closed() {
-                return Err(ImportError::ShuttingDown);
-            }
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
+        await_pools(listeners, shared)?;
         let mut loader = ShardedLoader::open(listeners, config.import.skips_unknown)?;
         if self.is_retry {
             tracing::warn!("An import was interrupted. It begins again");

@@ -12,10 +12,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eagle_shard::rdb::snapshot::{RdbItem, RdbParser};
+use eagle_shard::rdb::snapshot::{RdbError, RdbErrorKind, RdbItem, RdbParser};
 use rustix::fs::{Access, access};
 
-use crate::config::{Config, rewrite::replace_file};
+use crate::{config::Config, file_ops};
 
 /// The bytes at the end of a file that identify it. A snapshot has its checksums there.
 const TAIL_BYTES: u64 = 4096;
@@ -31,6 +31,10 @@ pub(crate) struct FileFingerprint {
 
 impl FileFingerprint {
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
+        file_ops::retry(|| Self::read(path))
+    }
+
+    fn read(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
         let bytes = metadata.len();
@@ -50,7 +54,8 @@ impl fmt::Display for FileFingerprint {
 #[derive(Debug)]
 pub(crate) struct KnownFiles {
     path: PathBuf,
-    text: String,
+    /// `None` if the record cannot be read.
+    text: Option<String>,
 }
 
 impl KnownFiles {
@@ -59,15 +64,18 @@ impl KnownFiles {
         let name = format!("eagle.{}.known{suffix}", config.dbfilename);
         let mut path = dir.join(&name);
         // A server without pools may be able to write only its snapshots.
-        if !path.exists() && access(dir, Access::WRITE_OK).is_err() {
+        if access(dir, Access::WRITE_OK).is_err_and(|error| file_ops::is_read_only(&error.into()))
+            && matches!(file_ops::exists(&path), Ok(false))
+        {
             path = dir.join(&config.snapshot_dir).join(name);
         }
-        Self { text: fs::read_to_string(&path).unwrap_or_default(), path }
+        let text = file_ops::retry(|| file_ops::read_text(&path));
+        Self { text: text.ok().map(Option::unwrap_or_default), path }
     }
 
     pub(crate) fn contains(&self, file: &Path) -> bool {
-        FileFingerprint::of(file)
-            .is_ok_and(|found| self.text.lines().any(|line| line == found.to_string()))
+        let mut lines = self.text.as_deref().unwrap_or_default().lines();
+        FileFingerprint::of(file).is_ok_and(|found| lines.any(|line| line == found.to_string()))
     }
 
     /// Whether none of these files has unknown data.
@@ -81,9 +89,9 @@ impl KnownFiles {
         let mut lines: Vec<String> = found.map(|found| format!("{found}\n")).collect();
         lines.dedup();
         let text = lines.concat();
-        if text != self.text {
-            replace_file(&self.path, text.as_bytes())?;
-            self.text = text;
+        if Some(&text) != self.text.as_ref() {
+            file_ops::retry(|| file_ops::replace(&self.path, text.as_bytes()))?;
+            self.text = Some(text);
         }
         Ok(())
     }
@@ -92,14 +100,24 @@ impl KnownFiles {
 /// Whether a file has data and is no snapshot of EagleDB. Its server may be unable to read the
 /// snapshot that replaces it, so it is never deleted. A file that cannot be read counts too.
 pub(crate) fn is_foreign(path: &Path) -> bool {
-    if let Ok(Ok(mut parser)) = File::open(path).map(RdbParser::new) {
-        while let Ok(RdbItem::Aux { name, .. }) = parser.next() {
+    try_is_foreign(path).unwrap_or_else(|_| !is_empty_file(path))
+}
+
+/// The same, but a failed read is an error.
+pub(super) fn try_is_foreign(path: &Path) -> io::Result<bool> {
+    let is_own = RdbParser::new(File::open(path)?).and_then(|mut parser| {
+        while let RdbItem::Aux { name, .. } = parser.next()? {
             if name[..] == *b"eagle-ver" {
-                return false;
+                return Ok(true);
             }
         }
+        Ok(false)
+    });
+    match is_own {
+        Ok(true) => Ok(false),
+        Err(RdbError { reason: RdbErrorKind::Unreadable(text), .. }) => Err(io::Error::other(text)),
+        _ => Ok(fs::metadata(path)?.len() > 0),
     }
-    !is_empty_file(path)
 }
 
 pub(super) fn is_empty_file(path: &Path) -> bool {

@@ -16,10 +16,11 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     aof,
     error::ImportError,
-    known_files::{FileFingerprint, KnownFiles, is_empty_file, is_foreign},
+    known_files::{FileFingerprint, KnownFiles, is_empty_file, try_is_foreign},
 };
 use crate::{
     config::{Config, PoolMode},
+    file_ops::{self, is_absent},
     shared::replication::data_set,
 };
 
@@ -70,23 +71,26 @@ impl ImportSource {
     pub(super) fn choose(config: &Config) -> Result<Option<Self>, ImportError> {
         let [own, snapshot] = snapshot_paths(config).map(Self::at);
         let (own, snapshot) = (own?, snapshot?);
-        let ignores_aof = config.appendonly == Some(false) && restored_aof(config).is_none();
+        let is_restored = restored_aof(config)?.is_some();
+        let ignores_aof = config.appendonly == Some(false) && !is_restored;
         let aof = if ignores_aof { None } else { find_aof(config)? };
         let modified = |source: &Option<Self>| source.as_ref().map_or(Ok(None), Self::modified);
         // The files of a Redis stay in the directory long after their import.
         // With `snapshot-dir .`, the snapshot may be one of them, and Redis would load its AOF.
         let [own_path, redis_path] = snapshot_paths(config);
-        let prefers_aof =
-            config.appendonly == Some(true) && own_path == redis_path && is_foreign(&own_path);
+        let prefers_aof = config.appendonly == Some(true)
+            && own_path == redis_path
+            && own.is_some()
+            && aof.is_some()
+            && try_is_foreign(&own_path)
+                .map_err(|error| ImportError::unreadable(&own_path, error))?;
         let aof = if !prefers_aof && modified(&own)? >= modified(&aof)? { None } else { aof };
         let is_newest = aof.is_none() && modified(&own)? >= modified(&snapshot)?;
         if is_newest || own.is_some() && may_share_dir(config) {
             return Ok(own);
         }
         match (aof, snapshot) {
-            (Some(aof), _) if config.backup.restores_if_empty && restored_aof(config).is_some() => {
-                Ok(Some(aof))
-            }
+            (Some(aof), _) if config.backup.restores_if_empty && is_restored => Ok(Some(aof)),
             (Some(aof), Some(snapshot)) if config.appendonly.is_none() => {
                 let [aof, snapshot] = [aof, snapshot].map(|source| source.path().to_owned());
                 Err(ImportError::AmbiguousSource { aof, snapshot })
@@ -142,7 +146,15 @@ pub(crate) fn may_share_dir(config: &Config) -> bool {
     config.pool == PoolMode::None && !["snapshots", "."].contains(&config.snapshot_dir.as_str())
 }
 
-/// The files in the node's directory that a start without pools might load.
+/// Whether the node's directory has a file that a start without pools might load.
+pub(crate) fn has_loadable_files(config: &Config) -> Result<bool, ImportError> {
+    let mut sources = all_sources(config);
+    let first =
+        sources.find(|source| source.as_ref().err().is_none_or(ImportError::may_be_transient));
+    Ok(first.transpose()?.is_some())
+}
+
+/// Those files, as far as they can be found.
 pub(crate) fn loadable_files(config: &Config) -> Vec<PathBuf> {
     all_sources(config).flatten().flat_map(|source| source.files().to_vec()).collect()
 }
@@ -205,20 +217,34 @@ fn all_sources(config: &Config) -> impl Iterator<Item = Result<ImportSource, Imp
 }
 
 /// The manifest of a restored backup, if the node's directory has one.
-pub(crate) fn restored_aof(config: &Config) -> Option<PathBuf> {
+pub(crate) fn restored_aof(config: &Config) -> Result<Option<PathBuf>, ImportError> {
     let dir = Path::new(&config.dir).join(RESTORED_DIR);
-    dir.join(data_set::FILE_NAME).exists().then(|| dir.join(RESTORED_MANIFEST))
+    let path = dir.join(data_set::FILE_NAME);
+    match file_ops::exists(&path) {
+        // The folder of another user's Redis, which this server was told to ignore.
+        Err(error) if file_ops::is_read_only(&error) && ignores_restored_dir(config) => Ok(None),
+        Err(error) => Err(ImportError::unreadable(&path, error)),
+        Ok(is_restored) => Ok(is_restored.then(|| dir.join(RESTORED_MANIFEST))),
+    }
+}
+
+fn ignores_restored_dir(config: &Config) -> bool {
+    config.appendonly == Some(false)
+        || !config.import.snapshot.is_empty()
+        || config.import.aof_dir != RESTORED_DIR
 }
 
 /// The files of the AOF that a Redis has left in the node's directory, and its manifest or its only
 /// file.
 pub(crate) fn redis_aof(config: &Config) -> Option<(Vec<PathBuf>, PathBuf)> {
-    let aof = find_aof(config).ok()?.filter(|_| restored_aof(config).is_none())?;
+    let find = || if restored_aof(config)?.is_some() { Ok(None) } else { find_aof(config) };
+    // The start has warned of an error that persists.
+    let aof = find().or_else(|_| find()).ok()??;
     Some((aof.files().to_vec(), aof.path().to_owned()))
 }
 
 fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {
-    if let Some(path) = restored_aof(config) {
+    if let Some(path) = restored_aof(config)? {
         return ImportSource::at(path.clone())?
             .ok_or(ImportError::MissingManifest { path })
             .map(Some);
@@ -238,18 +264,25 @@ fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {
     match list_files(&aof_dir) {
         Ok(files) if files.iter().all(is_temporary) => Ok(None),
         Ok(_) => Err(ImportError::MissingManifest { path: manifest }),
-        Err(error) if is_absent(&error) && !aof_dir.is_symlink() => Ok(None),
+        Err(error)
+            if is_absent(&error)
+                && fs::symlink_metadata(&aof_dir).is_err_and(|it| is_absent(&it)) =>
+        {
+            Ok(None)
+        }
         Err(error) => Err(ImportError::unreadable(&aof_dir, error)),
     }
 }
 
 fn list_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
-    paths.filter(|path| !path.as_ref().is_ok_and(|path| path.is_dir())).collect()
+    // An entry that cannot be examined may be a file.
+    let is_dir = |path: &PathBuf| matches!(file_ops::is_dir(path), Ok(true));
+    paths.filter(|path| !path.as_ref().is_ok_and(is_dir)).collect()
 }
 
-fn is_absent(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+pub(super) fn exists(path: &Path) -> Result<bool, ImportError> {
+    file_ops::exists(path).map_err(|error| ImportError::unreadable(path, error))
 }
 
 /// What a server that may share its `dir` appends to the names of its own files there.

@@ -278,7 +278,7 @@ pub(crate) fn unpin_this_thread() {
 /// Whether `/sys` describes the CPUs. Without it, NUMA nodes and cgroup limits are unknown.
 #[must_use]
 pub fn has_sysfs() -> bool {
-    Path::new("/sys/devices/system/cpu/online").exists()
+    fs::metadata("/sys/devices/system/cpu/online").is_ok()
 }
 
 /// The cgroup CPU quota of this process in CPUs, if it has one.

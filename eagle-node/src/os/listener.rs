@@ -532,7 +532,7 @@ mod tests {
         first.remove_unix_socket();
         assert!(accepts_connections(&path), "the other's socket is left alone");
         other.remove_unix_socket();
-        assert!(!path.exists());
+        assert!(!path.try_exists().unwrap());
         std::fs::remove_dir_all(&dir).expect("a temporary directory");
     }
 

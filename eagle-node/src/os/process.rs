@@ -50,7 +50,7 @@ pub(crate) fn exec_again(variable: &str, input: File) -> io::Error {
     };
     let program = match env::current_exe() {
         // `ps` shows the name of this path.
-        Ok(path) if path.exists() => path,
+        Ok(path) if matches!(path.try_exists(), Ok(true)) => path,
         // An upgrade has replaced the file, and must not take effect by accident.
         Ok(_) => "/proc/self/exe".into(),
         Err(_) => name.into(),

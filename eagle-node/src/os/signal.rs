@@ -1,5 +1,6 @@
 //! Signal handling. The first SIGTERM or SIGINT starts a graceful shutdown, and a later SIGINT
-//! exits at once. As in Redis, a repeated SIGTERM does not interrupt a final snapshot.
+//! exits at once. As in Redis, a repeated SIGTERM does not interrupt a final snapshot. After a
+//! cancelled shutdown, the next signal is the first again.
 //!
 //! They are blocked in every thread and received by a dedicated one, so no handler interrupts
 //! anything. SIGPIPE (a log that nobody reads) and SIGHUP are ignored, as in Redis. SIGURG
@@ -9,9 +10,13 @@ use std::{
     io,
     mem::MaybeUninit,
     ptr::{from_ref, null_mut},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use crate::{log, os::threads::spawn_named};
+
+/// A signal has started a shutdown, which was not cancelled.
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
 /// A signal that requests a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,9 +53,7 @@ pub fn block_shutdown_signals() {
 ///
 /// # Errors
 /// The thread cannot be spawned.
-pub fn spawn_signal_thread(
-    on_first: impl FnOnce(ShutdownSignal) + Send + 'static,
-) -> io::Result<()> {
+pub fn spawn_signal_thread(on_first: impl Fn(ShutdownSignal) + Send + 'static) -> io::Result<()> {
     block_shutdown_signals();
     let signals = shutdown_signal_set();
     // SAFETY: the dispositions set are the constants that the system defines.
@@ -61,15 +64,28 @@ pub fn spawn_signal_thread(
         libc::signal(libc::SIGXFSZ, libc::SIG_IGN);
     }
     spawn_named("signals", move || {
-        on_first(wait_for_signal(&signals));
-        while wait_for_signal(&signals) != ShutdownSignal::Int {
-            tracing::info!("Received SIGTERM again: the server is already shutting down");
+        loop {
+            let signal = wait_for_signal(&signals);
+            if !IS_STOPPING.swap(true, Ordering::AcqRel) {
+                on_first(signal);
+            } else if signal == ShutdownSignal::Int {
+                break;
+            } else {
+                tracing::info!("Received SIGTERM again: the server is already shutting down");
+            }
         }
         tracing::warn!("You insist... exiting now.");
         log::flush_at_exit();
         std::process::exit(1);
     })?;
     Ok(())
+}
+
+/// Makes the next signal start a shutdown again.
+pub(crate) fn on_shutdown_cancelled() {
+    if IS_STOPPING.swap(false, Ordering::AcqRel) {
+        tracing::warn!("The server keeps running. Another signal starts a new shutdown");
+    }
 }
 
 /// Lets [`interrupt`] interrupt the system calls of this process's threads.

@@ -152,6 +152,12 @@ pub enum StartError {
     /// The same because they are damaged.
     #[error("{0}")]
     Damaged(String),
+    /// An operation on a file of the data directory has failed.
+    #[error("The data folder cannot be used: {0}.")]
+    File(io::Error),
+    /// A pool has failed before the node was ready, or before it stopped.
+    #[error("A write or sync of a pool has failed: check the disk, then start the server again.")]
+    StorageFailed,
     /// The server has tried to restart itself.
     #[error("The server cannot restart itself: {0}: start it again.")]
     Restart(io::Error),

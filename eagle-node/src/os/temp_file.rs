@@ -2,10 +2,7 @@
 
 use std::{fs::File, io, path::Path};
 
-/// Whether an error says that a directory cannot be written.
-pub(crate) fn is_read_only(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
-}
+use crate::file_ops::is_read_only;
 
 /// Creates an unnamed file in `dir`. A server without persistence (`pool none`) may run in a
 /// read-only directory, and then uses the system's directory for temporary files.

@@ -2,18 +2,18 @@
 //! with the data. Data without that file is from 0.1.0 or earlier.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
 
 use eagle_shard::FormatLimit;
 
 use super::FeatureVersion;
-use crate::config::rewrite::replace_file;
+use crate::file_ops;
 
 pub(crate) const FILE_NAME: &str = "eagle.features";
 
@@ -25,6 +25,8 @@ pub struct FeatureState {
     pub(crate) pool_format: FormatLimit,
     /// `None` if the node keeps no data on disk. The lock serializes changes.
     file: Mutex<Option<PathBuf>>,
+    /// The file lacks the version in effect.
+    is_unsaved: AtomicBool,
 }
 
 /// Reads the feature version of a data directory. `None` if it has no such file.
@@ -32,11 +34,8 @@ pub struct FeatureState {
 /// # Errors
 /// The file is damaged, or this release does not support its version.
 pub(crate) fn read_file(path: &Path) -> io::Result<Option<FeatureVersion>> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => bytes?,
-    };
-    match String::from_utf8_lossy(&bytes).trim().parse() {
+    let Some(text) = file_ops::read_text(path)? else { return Ok(None) };
+    match text.trim().parse() {
         Ok(version) if version <= FeatureVersion::NEWEST => Ok(Some(version)),
         Ok(version) => Err(io::Error::other(format!(
             "the data has feature version {version}, and EagleDB {} supports up to {}: start a \
@@ -50,6 +49,10 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Option<FeatureVersion>> {
     }
 }
 
+fn write_file(path: Option<&Path>, version: FeatureVersion) -> io::Result<()> {
+    path.map_or(Ok(()), |path| file_ops::replace(path, format!("{version}\n").as_bytes()))
+}
+
 impl Default for FeatureState {
     /// The state of a new node that keeps nothing on disk.
     fn default() -> Self {
@@ -60,7 +63,12 @@ impl Default for FeatureState {
 impl FeatureState {
     fn new(version: FeatureVersion, file: Option<PathBuf>) -> Self {
         let pool_format = FormatLimit::new(version.formats().pool);
-        Self { version: version.0.into(), pool_format, file: Mutex::new(file) }
+        Self {
+            version: version.0.into(),
+            pool_format,
+            file: Mutex::new(file),
+            is_unsaved: false.into(),
+        }
     }
 
     /// The state for a directory whose data has the `stored` version. `None` is a new deployment.
@@ -81,11 +89,19 @@ impl FeatureState {
     /// Stores a version, and then puts it into effect.
     pub(crate) fn set(&self, version: FeatureVersion) -> io::Result<()> {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(path) = &*file {
-            replace_file(path, format!("{version}\n").as_bytes())?;
-        }
+        write_file(file.as_deref(), version)?;
         self.apply(version);
         Ok(())
+    }
+
+    /// Stores the version in effect, if that has failed before.
+    pub(crate) fn save_if_unsaved(&self) {
+        if self.is_unsaved.load(Ordering::Acquire)
+            && let Ok(file) = self.file.try_lock()
+            && write_file(file.as_deref(), self.version()).is_ok()
+        {
+            self.is_unsaved.store(false, Ordering::Release);
+        }
     }
 
     /// Takes the version of the node's primary or cluster. That may be a lower one, such as on an
@@ -104,9 +120,11 @@ impl FeatureState {
 
     /// A full disk must stop neither a start nor replication.
     fn set_or_warn(&self, version: FeatureVersion) {
-        if let Err(error) = self.set(version) {
+        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = file_ops::retry(|| write_file(file.as_deref(), version)) {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
-            self.apply(version);
+            self.is_unsaved.store(!file_ops::is_read_only(&error), Ordering::Release);
         }
+        self.apply(version);
     }
 }

@@ -141,7 +141,7 @@ fn run_blocking_job(
         JobTask::ReplicaOf { primary, is_deferred: true } => {
             // Deferred: the client's transaction holds key locks, which the replication link may
             // wait for.
-            context.replica_controller.replicate_from_async(primary);
+            context.replica_controller.replicate_from_async(primary)?;
         }
         JobTask::ReplicaOf { primary, is_deferred: false } => {
             context.replica_controller.replicate_from(primary)?;
@@ -253,6 +253,10 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
     let done = match task {
         JobTask::ChangeIndexDefinitions(argv) => {
             return Ok(index_definitions::change(shared, argv.as_args())?);
+        }
+        JobTask::MarkFlush => {
+            index_definitions::mark_flush(shared);
+            Ok(())
         }
         JobTask::StoreIndexDefinitions => return Ok(index_definitions::store_current(shared)?),
         JobTask::ConfigSet(_)

@@ -78,6 +78,7 @@ use crate::{
     },
     datadir::{
         contents::StartupPlan,
+        index_definitions,
         pools::{NewPoolParams, Pool, PoolSet},
         resume, set_aside,
         snapshot::{self, SnapshotSender},
@@ -85,7 +86,6 @@ use crate::{
     },
     discovery::DiscoveryServer,
     engine::durability::commit_gate::CommitMode,
-    import::files::ImportPlan,
     log::pluralize,
     origin::CoreId,
     os::{
@@ -397,7 +397,13 @@ impl ServerNode {
         }
         set_aside::delete_when_replaced(&self.handles.shared);
         if let Some(plan) = plan.import {
-            self.start_import(plan)?;
+            self.start_import(move |loopback, shared| {
+                start::run_import(&plan, loopback, shared).map_err(import_error)
+            })?;
+        } else if plan.recovers_flush {
+            self.start_import(|loopback, shared| {
+                index_definitions::recover_flush(loopback, shared).map_err(import_error)
+            })?;
         }
         let primary = self.handles.shared.config().1.replica.primary.clone();
         if let Some(cluster) = &self.job_context.cluster {
@@ -426,15 +432,16 @@ impl ServerNode {
         self.supervisor.notify_ready();
     }
 
-    /// Starts importing another server's files.
-    fn start_import(&self, plan: ImportPlan) -> Result<(), StartError> {
+    /// Starts the thread that completes the data after the pools are loaded.
+    fn start_import(
+        &self,
+        import: impl FnOnce(&LoopbackListeners, &SharedState) -> Result<(), StartError> + Send + 'static,
+    ) -> Result<(), StartError> {
         let (loopback, shared, sender) =
             (self.job_context.loopback.clone(), self.handles.shared.clone(), self.sender.clone());
         let work = move || {
-            let event = match start::run_import(&plan, &loopback, &shared) {
-                Err(reason) if !loopback.is_closed() => {
-                    MainEvent::CoreExited(Err(import_error(reason)))
-                }
+            let event = match import(&loopback, &shared) {
+                Err(reason) if !loopback.is_closed() => MainEvent::CoreExited(Err(reason)),
                 _ => MainEvent::Loaded,
             };
             // The receiver is only gone when the process is exiting anyway.

@@ -18,11 +18,10 @@ use std::{
 
 use crate::{
     config::{Config, PoolMode},
-    core::connection::client_limit::UNIDENTIFIED_MAX,
     datadir::pools,
     os::{start_error::StartError, threads},
     runtime::{core_loop::LINGERING_MAX, ring},
-    shared::client_permits::{NODE_RESERVE, SENTINEL_RESERVE},
+    shared::client_permits::reserve_files,
 };
 
 /// File descriptors per core besides its clients: four rings, five eventfds, timers, a margin, and
@@ -112,11 +111,7 @@ pub(crate) fn max_possible_clients(
     cores: u16,
     listeners: usize,
 ) -> Result<u32, StartError> {
-    let per_core = FILES_PER_CORE + listeners as u64;
-    let reserve = FILES_RESERVED + u64::from(cores) * per_core;
-    // The connections beyond `maxclients`. A replica's has two descriptors.
-    let overflow =
-        (2 * NODE_RESERVE + SENTINEL_RESERVE + usize::from(cores) * UNIDENTIFIED_MAX) as u64;
+    let (reserve, overflow) = (own_files(cores, listeners), reserve_files(cores) as u64);
     let needed = u64::from(maxclients) + reserve + overflow;
     let limit = raise_limit(libc::RLIMIT_NOFILE, needed)
         .map_err(|error| StartError::System { operation: "read RLIMIT_NOFILE", error })?;
@@ -128,6 +123,18 @@ pub(crate) fn max_possible_clients(
         return Err(StartError::OpenFiles { needed: reserve + 1, limit });
     }
     Ok(possible)
+}
+
+/// The descriptors that the node needs besides those of its connections.
+fn own_files(cores: u16, listeners: usize) -> u64 {
+    FILES_RESERVED + u64::from(cores) * (FILES_PER_CORE + listeners as u64)
+}
+
+/// The descriptors that the current limit leaves for connections.
+pub(super) fn connection_files_max(config: &Config) -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let own = own_files(config.shards, 2 * config.bind.len() + 1);
+    limit.unwrap_or(u64::MAX).saturating_sub(own) as usize
 }
 
 /// Like [`max_possible_clients`], but logs a warning if that is fewer than requested.

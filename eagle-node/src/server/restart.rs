@@ -25,6 +25,7 @@ use crate::{
     acl,
     config::{Config, args::STDIN_TEXT, file_modes, table},
     datadir::pools,
+    file_ops,
     import::files::unix_ms,
     log,
     os::{host::oom, process, start_error::StartError, supervisor::ServiceNotifier},
@@ -123,7 +124,7 @@ fn restart(state: &RestartState, config: &Config) -> StartError {
 }
 
 fn write_state(state: &RestartState, config: &Config) -> io::Result<File> {
-    if !config.config_file.is_empty() && !Path::new(&config.config_file).is_file() {
+    if !config.config_file.is_empty() && !file_ops::is_file(Path::new(&config.config_file))? {
         return Err(io::Error::other("its configuration file cannot be read again"));
     }
     let mut bytes = serde_json::to_vec(state)?;

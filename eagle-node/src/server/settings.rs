@@ -91,6 +91,7 @@ impl ProcessSettings<'_> {
             2 * next.bind.len() + 1,
         )
         .unwrap_or(0);
+        self.handles.shared.client_permits.set_files_max(preflight::connection_files_max(next));
         let is_enough = possible == next.maxclients;
         if is_enough {
             Ok(())

@@ -42,6 +42,7 @@ use crate::{
     os::{
         allocator::HeapTrimmer,
         host::{self, memory_monitor::MemoryMonitor},
+        signal,
         start_error::StartError,
         tls::loaded::TlsReloader,
     },
@@ -114,17 +115,18 @@ impl ServerNode {
     /// for replicas, and as long again for clients and for the backup.
     ///
     /// # Errors
-    /// A core has failed.
+    /// A core has failed, or a write or sync of a pool.
     pub fn wait(mut self) -> Result<(), StartError> {
         let mut progress = ShutdownProgress::default();
         let (mut exited_cores, mut last_refresh, mut is_saving) = (0, Instant::now(), false);
         let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
         let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
         let mut tls_reloader = TlsReloader::new(last_refresh);
+        let mut was_stopping = false;
         while exited_cores < self.cores {
-            let timeout =
-                PROBE_INTERVAL.min(self.supervisor.ping_interval()).min(progress.wait_limit());
-            match self.next_event(timeout, &mut monitor) {
+            let event = self.next_event(self.wait_limit(&progress), &mut monitor);
+            was_stopping |= matches!(event, Ok(MainEvent::Signal));
+            match event {
                 Ok(MainEvent::Signal | MainEvent::Shutdown(ShutdownMode::Orderly))
                     if progress.deadline.is_none()
                         && self.handles.shared.snapshots.awaits_final() =>
@@ -149,38 +151,72 @@ impl ServerNode {
                 self.refresh_status(&progress, &mut is_saving);
                 trimmer.poll(&self.handles.shared);
                 restart::review_oversized(&self.handles.shared);
-                self.save_missing_keys();
+                self.save_small_files();
                 tls_reloader.poll(&self.handles.shared, last_refresh);
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
             }
             self.watch_cores();
             self.restart_if_requested(&progress)?;
-            if progress.handover.is_some() {
-                self.wait_for_handover(&mut progress);
-            } else if progress.awaits_forwarded {
-                self.wait_for_forwarded(&mut progress);
-            } else if progress.link_closed.is_some() {
-                self.wait_for_link(&mut progress);
-            } else if progress.acks.is_some() {
-                self.wait_for_replicas(&mut progress);
-            } else if progress.is_script_grace_over()
-                && self.handles.shared.count_busy_scripts() > 0
-            {
-                tracing::warn!("A script is still running. What it has written is not kept.");
-                break;
-            } else if progress.is_overdue() && exited_cores < self.cores {
-                tracing::warn!(
-                    "Not all requests were answered within shutdown-timeout, exiting anyway"
-                );
+            if !self.has_announced_ready {
+                // Its loading would never end.
+                self.check_storage()?;
+            }
+            let is_stopping = self.is_stopping(&progress);
+            if std::mem::replace(&mut was_stopping, is_stopping) && !is_stopping {
+                signal::on_shutdown_cancelled();
+            }
+            if !self.advance_shutdown(&mut progress, exited_cores) {
                 break;
             }
         }
-        self.save_missing_keys();
+        self.save_small_files();
         self.finish_shutdown(&progress);
-        Ok(())
+        self.check_storage()
     }
 
-    fn save_missing_keys(&self) {
+    /// Continues a shutdown, if there is one. Returns false if it gives up on the cores.
+    fn advance_shutdown(&mut self, progress: &mut ShutdownProgress, exited_cores: usize) -> bool {
+        if progress.handover.is_some() {
+            self.wait_for_handover(progress);
+        } else if progress.awaits_forwarded {
+            self.wait_for_forwarded(progress);
+        } else if progress.link_closed.is_some() {
+            self.wait_for_link(progress);
+        } else if progress.acks.is_some() {
+            self.wait_for_replicas(progress);
+        } else if progress.is_script_grace_over() && self.handles.shared.count_busy_scripts() > 0 {
+            tracing::warn!("A script is still running. What it has written is not kept.");
+            return false;
+        } else if progress.is_overdue() && exited_cores < self.cores {
+            tracing::warn!(
+                "Not all requests were answered within shutdown-timeout, exiting anyway"
+            );
+            return false;
+        }
+        true
+    }
+
+    fn is_stopping(&self, progress: &ShutdownProgress) -> bool {
+        let snapshots = &self.handles.shared.snapshots;
+        progress.deadline.is_some() || snapshots.awaits_final() || snapshots.is_shutting_down()
+    }
+
+    /// How long the main thread may block. No event reports that the final snapshot has failed.
+    fn wait_limit(&self, progress: &ShutdownProgress) -> Duration {
+        let interval =
+            if self.is_saving_final_snapshot(progress) { POLL_INTERVAL } else { PROBE_INTERVAL };
+        interval.min(self.supervisor.ping_interval()).min(progress.wait_limit())
+    }
+
+    fn check_storage(&self) -> Result<(), StartError> {
+        let has_failed = self.handles.shared.integrity.has_storage_failed.load(Ordering::Acquire);
+        if has_failed { Err(StartError::StorageFailed) } else { Ok(()) }
+    }
+
+    /// Writes the small files that are behind the node's state.
+    fn save_small_files(&self) {
+        self.handles.shared.features.save_if_unsaved();
+        self.handles.shared.data_set.save_if_unsaved();
         if let Err(error) = self.handles.shared.integrity.missing_keys.save() {
             tracing::warn!("The list of damaged keys cannot be written: {error}");
         }

@@ -34,11 +34,12 @@ use crate::{
     datadir::{
         contents::{self, StartupPlan},
         functions, index_definitions,
-        pools::{NewPoolParams, Pool, PoolSet},
+        pools::{NewPoolParams, Pool, PoolSet, on_file},
         scrub_file,
         set_aside::{self, PoolReplacement},
         snapshot,
     },
+    file_ops,
     import::{
         error::ImportError,
         files::{ImportPlan, TARGET_FILE},
@@ -126,8 +127,7 @@ pub(super) fn lock_pools(
     let pool_set = PoolSet::lock_dirs(config)?;
     if let Some(pools) = pool_set.as_ref().filter(|pools| pools.is_empty() || config.accept_damage)
     {
-        // There is rarely such a file.
-        let _ = std::fs::remove_file(pools.dir().join(missing_keys::FILE_NAME));
+        on_file(&pools.dir().join(missing_keys::FILE_NAME), file_ops::unlink)?;
     }
     Ok(pool_set)
 }
@@ -273,7 +273,7 @@ pub(super) fn open_pools(
     plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     // This precedes new pools, which would count as those of 0.1.0 after a crash.
     let features = open_features(config, &plan);
-    let data_set = contents::open_data_set(config, &plan);
+    let data_set = contents::open_data_set(config, &plan)?;
     let cores = config.shards;
     // Per-shard ports can only be announced for contiguous slots.
     let slot_map =
@@ -312,6 +312,9 @@ pub(super) fn open_pools(
     } else if pool_set.is_some() {
         remove_sync_snapshot(dir);
     }
+    if plan.recovers_flush {
+        loading.begin_import(0, now.unix.0);
+    }
     let pools: Vec<Option<Pool>> = match pool_set {
         Some(pool_set) => pool_set.open(&numa_nodes, params)?.into_iter().map(Some).collect(),
         None => (0..cores).map(|_| None).collect(),
@@ -348,7 +351,10 @@ pub(super) fn run_import(
     loopback: &LoopbackListeners,
     shared: &SharedState,
 ) -> Result<(), ImportError> {
-    let (result, config) = (plan.run(loopback, shared), shared.config().1);
+    let (mut result, config) = (plan.run(loopback, shared), shared.config().1);
+    if plan.is_sync() && result.as_ref().is_err_and(ImportError::may_be_transient) {
+        result = plan.run(loopback, shared);
+    }
     if result.is_ok() {
         startup::remove_imported_files(&config);
     }
@@ -408,6 +414,7 @@ pub(super) fn create_shared(
     // A core may answer INFO before all others have started.
     host::refresh(&shared);
     host::memory_monitor::read_cgroup_limit(&shared);
+    shared.client_permits.set_files_max(preflight::connection_files_max(&shared.config().1));
     shared.heartbeat = CoreHeartbeats::new(cores);
     shared.replicas = ReplicaRegistry::new(cores);
     // This also applies to a new pool, which takes a moment to get ready.
@@ -426,7 +433,11 @@ pub(super) fn create_shared(
     if let Some(pool_set) = pool_set {
         shared.scrub_progress = scrub_file::load(pool_set.dir(), cores.into());
         shared.integrity.missing_keys.open(pool_set.dir()).map_err(|error| {
-            StartError::Damaged(format!("'{}' cannot be read: {error}", missing_keys::FILE_NAME))
+            let message = format!("'{}' cannot be read: {error}", missing_keys::FILE_NAME);
+            match error.raw_os_error() {
+                None | Some(libc::EIO) => StartError::Damaged(message),
+                Some(_) => StartError::Pools(message),
+            }
         })?;
         functions::open(&mut shared, pool_set.dir())?;
         index_definitions::open(&mut shared, pool_set.dir())?;

@@ -31,7 +31,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -184,6 +184,8 @@ pub struct SharedState {
     pub index_definitions: RcuCell<Arc<IndexCatalog>>,
     /// The file that persists them, if any.
     pub index_definitions_file: Option<PathBuf>,
+    /// A flush is not committed yet, so that file must keep the definitions that it drops.
+    pub(crate) has_uncommitted_flush: AtomicBool,
     /// The state of the current snapshot, and the results of earlier ones.
     pub snapshots: SnapshotState,
     /// This node's replicas.
@@ -346,6 +348,7 @@ impl SharedState {
             library_guards: library_guard::LibraryGuards::default(),
             index_definitions: RcuCell::new(Arc::default()),
             index_definitions_file: None,
+            has_uncommitted_flush: AtomicBool::new(false),
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),
             backup: RcuCell::new(BackupStatus::default()),

@@ -8,6 +8,7 @@ use clap::{Arg, Args, Command, CommandFactory, Parser, ValueHint};
 use super::{ToolCommand, help};
 use crate::{
     config::{Config, ConfigError, StartupConfig},
+    file_ops,
     topology::NodeId,
 };
 
@@ -57,7 +58,7 @@ pub(super) fn parse(words: &[String]) -> Result<ParsedArguments, clap::Error> {
         _ => (expand_tls_files(rest), Vec::new()),
     };
     // A configuration file of such a name comes first.
-    match directives.first().copied().filter(|word| !Path::new(word).is_file()) {
+    match directives.first().copied().filter(|word| !names_file(word)) {
         Some("-v" | "--version" | "version") => return Ok(ParsedArguments::Print(help::version())),
         Some("--help" | "help") => return Ok(ParsedArguments::Print(help::full())),
         Some("-h") => return Ok(ParsedArguments::Print(help::summary())),
@@ -118,8 +119,13 @@ fn defines_user(command: &Command, words: &[&str]) -> bool {
     };
     !rule.starts_with("--")
         && find_option(command, rule).is_none()
-        && !Path::new(rule).is_file()
+        && !names_file(rule)
         && rule.parse::<NodeId>().is_err()
+}
+
+/// Whether an argument is the name of a file. Any other word may be an invalid path.
+pub(super) fn names_file(word: &str) -> bool {
+    matches!(file_ops::is_file(Path::new(word)), Ok(true))
 }
 
 /// `backup restore` takes `--tls CA CERT KEY` as a short form.

@@ -49,6 +49,7 @@ use crate::{
         search_indexes::index_path,
         transactions::{UnresolvedTransactions, read_only_config},
     },
+    file_ops,
     os::start_error::StartError,
     replication::replica::role_file::preview_role,
 };
@@ -216,10 +217,10 @@ fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError
     report.warnings = warnings;
     let dir = Path::new(&config.dir);
     // A standalone server ignores the file of that name which a Redis Cluster has left.
-    let is_member =
-        config.cluster.has_control_plane() || dir.join(position_file::FILE_NAME).exists();
+    let is_member = config.cluster.has_control_plane()
+        || pools::on_file(&dir.join(position_file::FILE_NAME), file_ops::exists)?;
     let state_file = dir.join(&config.cluster.file);
-    if is_member && state_file.exists() {
+    if is_member && pools::on_file(&state_file, file_ops::exists)? {
         verify_state_file(&state_file).map_err(|error| pools::file_error(&state_file, &error))?;
     }
     if let Some(import) = &import {
@@ -336,7 +337,9 @@ fn check_checkpoint(
 ) -> Result<CheckpointState, PoolCheckError> {
     let checkpoint_file = checkpoint_path(path);
     // A pool that resharding has yet to rename is next to the checkpoint of its predecessor.
-    if !checkpoint_file.exists() || path.extension().is_some_and(|end| end != "pool") {
+    if !file_ops::exists(&checkpoint_file).map_err(PoolCheckError::Unreadable)?
+        || path.extension().is_some_and(|end| end != "pool")
+    {
         return Ok(CheckpointState::None);
     }
     let pool = PoolFile::open_read_only(path)?;

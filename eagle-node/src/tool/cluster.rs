@@ -308,7 +308,7 @@ fn recover(config: &Config) -> ToolResult {
 fn detach(config: &Config) -> ToolResult {
     let dir = Path::new(&config.dir);
     let (_lock, file) = (pools::lock_shared(dir)?, dir.join(&config.cluster.file));
-    if file.exists() {
+    if pools::on_file(&file, Path::try_exists)? {
         driver::detach(&file)?;
     }
     BackupService::detach(config).map_err(|error| pools::file_error(dir, &error))?;

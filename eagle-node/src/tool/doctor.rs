@@ -19,7 +19,7 @@ mod machine;
 mod start;
 mod storage;
 
-use std::{fmt::Write as _, fs, path::Path};
+use std::{fmt::Write as _, fs};
 
 use serde::Serialize;
 
@@ -224,7 +224,7 @@ fn wanted_shards(config: &Config, default: DefaultShards) -> WantedShards {
         Some(file.superblock().shards)
     };
     let fixed = match config.shards {
-        0 if config.pool != PoolMode::None && Path::new(&config.dir).is_dir() => in_pools(),
+        0 if config.pool != PoolMode::None => in_pools(),
         0 => None,
         configured => Some(configured),
     };

@@ -148,7 +148,7 @@ impl TargetServer {
         // `bind` takes all words that follow it, so a file or an option there would be ignored.
         let is_misplaced = |word: &String| {
             let is_option = ["-h", "-p", "-s", "-u"].iter().any(|it| word.starts_with(it));
-            is_option || word.contains('/') || Path::new(word).is_file()
+            is_option || word.contains('/') || super::arguments::names_file(word)
         };
         if config.bind.iter().any(is_misplaced) {
             return Err("Only addresses may follow --bind. Put the file first, and write -p PORT");

@@ -3,12 +3,13 @@
 use eagle_tests::{
     cluster::{LONG_TIMEOUT, TestCluster, text},
     group_ports::{GroupWithPorts, call_once},
+    ports::free_port,
     process::ServerProcess,
-    raw_client::RawClient,
+    raw_client::{RawClient, encode},
     wait::{wait_for, wait_until},
 };
 
-use crate::discovery::call;
+use crate::{discovery::call, sandbox::RestrictedServer};
 
 const REFUSAL: &str = "ERR max number of clients reached";
 
@@ -52,6 +53,30 @@ fn the_reserve_for_nodes_is_bounded() {
     assert_eq!(connect().err().as_deref(), Some(REFUSAL));
     nodes.pop();
     wait_for(connect);
+}
+
+#[test]
+fn the_reserves_leave_descriptors_for_a_snapshot() {
+    // Under a limit of open files that even root cannot raise, as many connect as it allows.
+    let restricted = RestrictedServer::new(
+        "ulimit -n 200\nprefix='setpriv --bounding-set -sys_resource --inh-caps -sys_resource'\n\
+         $prefix true || prefix=",
+    );
+    let sentinel_port = free_port();
+    let options = format!("--shards 1 --failover-group main --sentinel-port {sentinel_port}");
+    let server = ServerProcess::start(&restricted.path(), &Vec::from_iter(options.split(' ')));
+    let mut admin = RawClient::connect(server.address());
+    wait_until("the group", || call(&mut admin, "SET key value") == "OK");
+    let connect = |port| {
+        let mut client = RawClient::connect(([127, 0, 0, 1], port).into());
+        client.write(&encode(&[b"PING", b"eagledb-node"])).ok()?;
+        client.reply().is_ok_and(|reply| text(&reply) != REFUSAL).then_some(client)
+    };
+    wait_until("the Sentinel port", || connect(sentinel_port).is_some());
+    let ports = [sentinel_port, server.port()];
+    let clients = ports.map(|port| Vec::from_iter((0..200).map_while(|_| connect(port))));
+    assert!(clients[0].len() > 64 && !clients[1].is_empty());
+    assert_eq!(call(&mut admin, "SAVE"), "OK");
 }
 
 #[test]

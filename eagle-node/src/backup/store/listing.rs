@@ -5,7 +5,7 @@ use eagle_shard::compact_sort::CompactSort;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use object_store::{ObjectMeta, path::Path as ObjectPath};
 
-use super::{BackupStore, StoredObject, check_folder};
+use super::{BackupStore, StoreUrl, StoredObject, check_folder};
 use crate::backup::{
     error::BackupError,
     name::{ObjectName, TimelineId},
@@ -21,7 +21,7 @@ type PageResult = Result<(Vec<StoredObject>, bool), BackupError>;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ListedFile {
     pub(crate) name: String,
-    bytes: u64,
+    pub(super) bytes: u64,
     pub(crate) stored_ms: u64,
 }
 
@@ -62,8 +62,12 @@ impl BackupStore {
     /// Lists the folders in a folder.
     pub(crate) fn list_folders(&self, folder: &str) -> Result<Vec<String>, BackupError> {
         check_folder(&self.url)?;
+        if let StoreUrl::Folder(root) = &self.url {
+            let names = super::folder::list_folders(&root.join(folder))?;
+            return Ok(names.iter().map(|name| format!("{folder}{name}")).collect());
+        }
         let path = self.path(folder);
-        let listing = self.runtime.block_on(self.objects.list_with_delimiter(Some(&path)))?;
+        let listing = self.block_on(self.objects.list_with_delimiter(Some(&path)))?;
         let names = listing.common_prefixes.iter().filter_map(|path| path.filename());
         Ok(names.map(|name| format!("{folder}{name}")).collect())
     }
@@ -71,19 +75,21 @@ impl BackupStore {
     /// A folder of a file system has no order, so it is one page.
     fn list_page(&self, folder: &str, after: &str) -> Result<(Vec<ListedFile>, bool), BackupError> {
         check_folder(&self.url)?;
+        if let StoreUrl::Folder(root) = &self.url {
+            return Ok((super::folder::list_files(root, folder, after)?, false));
+        }
         let (root, folder) = (self.path(""), self.path(folder));
         // A listed name is encoded already.
         let offset =
             ObjectPath::parse(format!("{root}/{after}")).map_err(object_store::Error::from)?;
-        let limit = if self.bucket.is_some() { PAGE_LEN } else { usize::MAX };
         let request = || {
             let listing = match after {
                 "" => self.objects.list(Some(&folder)),
                 _ => self.objects.list_with_offset(Some(&folder), &offset),
             };
-            listing.take(limit).try_collect::<Vec<_>>().boxed()
+            listing.take(PAGE_LEN).try_collect::<Vec<_>>().boxed()
         };
-        let page = self.runtime.block_on(self.retry(&self.retry_policy, &request))?;
+        let page = self.block_on(self.retry(&self.retry_policy, &request))?;
         let files = page.iter().filter_map(|object| {
             let name = object.location.as_ref().strip_prefix(root.as_ref())?;
             let name = name.trim_start_matches('/').to_owned();
@@ -91,7 +97,7 @@ impl BackupStore {
         });
         let mut files: Vec<_> = files.collect();
         files.compact_sort();
-        Ok((files, page.len() == limit))
+        Ok((files, page.len() == PAGE_LEN))
     }
 }
 

@@ -48,7 +48,13 @@ impl BackupStore {
         check_folder(&self.url)?;
         let (path, payload) = (self.path(name), PutPayload::from(bytes.to_vec()));
         let read = || Ok::<_, BackupError>(self.read_whole(&[name])?.remove(0));
-        match self.put(&path, &payload, &PutMode::Create) {
+        let create = || self.put(&path, &payload, &PutMode::Create);
+        let created = match create() {
+            // One failed system call must not make the write unconditional.
+            Err(_) if self.bucket.is_none() => create(),
+            created => created,
+        };
+        match created {
             // The store has no conditional writes, or the file system no hard links.
             Err(BackupError::Store(reason))
                 if !reason.contains("Conflict") && read()?.is_none() =>
@@ -110,7 +116,7 @@ impl BackupStore {
             };
             client.put_opts(path, payload.clone(), mode.clone().into())
         };
-        self.runtime.block_on(self.retry(&self.retry_policy, &request)).map(drop)
+        self.block_on(self.retry(&self.retry_policy, &request)).map(drop)
     }
 
     fn upload_to_bucket(
@@ -121,7 +127,7 @@ impl BackupStore {
         policy: &RetryPolicy<'_>,
         on_progress: &dyn Fn(),
     ) -> Result<(), BackupError> {
-        let id = &self.runtime.block_on(self.retry(policy, &|| bucket.create_multipart(path)))?;
+        let id = &self.block_on(self.retry(policy, &|| bucket.create_multipart(path)))?;
         let mut upload = || {
             let mut stored = Vec::new();
             while !reader.parts.is_empty() {
@@ -129,15 +135,15 @@ impl BackupStore {
                     reader.parts.iter().zip(stored.len()..).map(|(part, index)| async move {
                         self.retry(policy, &|| bucket.put_part(path, id, index, part.clone())).await
                     });
-                stored.extend(self.runtime.block_on(try_join_all(puts))?);
+                stored.extend(self.block_on(try_join_all(puts))?);
                 on_progress();
                 reader.advance()?;
             }
             let complete = || bucket.complete_multipart(path, id, stored.clone()).boxed();
-            self.runtime.block_on(self.retry(policy, &complete)).map(drop)
+            self.block_on(self.retry(policy, &complete)).map(drop)
         };
         // The first error is the one to report.
-        upload().inspect_err(|_| drop(self.runtime.block_on(bucket.abort_multipart(path, id))))
+        upload().inspect_err(|_| drop(self.block_on(bucket.abort_multipart(path, id))))
     }
 
     /// After a failure, dropping the upload removes its temporary file.
@@ -146,12 +152,12 @@ impl BackupStore {
         path: &ObjectPath,
         reader: &mut PartReader<'_>,
     ) -> Result<(), BackupError> {
-        let mut upload = self.runtime.block_on(self.objects.put_multipart(path))?;
+        let mut upload = self.block_on(self.objects.put_multipart(path))?;
         while !reader.parts.is_empty() {
             let puts = reader.parts.iter().map(|part| upload.put_part(part.clone()));
-            self.runtime.block_on(try_join_all(puts))?;
+            self.block_on(try_join_all(puts))?;
             reader.advance()?;
         }
-        Ok(self.runtime.block_on(upload.complete()).map(drop)?)
+        Ok(self.block_on(upload.complete()).map(drop)?)
     }
 }

@@ -250,7 +250,7 @@ impl ClusterHandle {
             lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
             users: UserSync::new(shared),
-            reconcile: ReconcileState::new(&config),
+            reconcile: ReconcileState::new(&config).map_err(StartError::File)?,
         };
         let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
@@ -261,8 +261,8 @@ impl ClusterHandle {
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         runtime.block_on(cluster_thread.process_ready());
         check_stored_kind(&cluster_thread.control_plane, &config)?;
-        let synced_group = read_synced_group(Path::new(&config.dir)).or(former_group);
-        cluster_thread.roles = RoleTracker::at_start(shared, synced_group, has_left);
+        let group = read_synced_group(Path::new(&config.dir)).map_err(StartError::File)?;
+        cluster_thread.roles = RoleTracker::at_start(shared, group.or(former_group), has_left);
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
         let (publish_sender, searches) =
             spawn_bus_tasks(&runtime, (port, listeners), &bus, &events, &inbound);

@@ -1,12 +1,13 @@
 //! Proposes the changes that bring the topology to a wanted state: that of a restored backup, and
 //! the number and placement of the replicas of `cluster-replicas`.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, io};
 
 use super::{ClusterThread, HEARTBEAT_TICKS, TICK};
 use crate::{
     cluster::restored::RestoredNode,
     config::Config,
+    file_ops,
     topology::{NodeId, TopologyEntry},
 };
 
@@ -25,12 +26,12 @@ pub(super) struct ReconcileState {
 }
 
 impl ReconcileState {
-    pub(super) fn new(config: &Config) -> Self {
-        Self {
-            restored: RestoredNode::read(config),
+    pub(super) fn new(config: &Config) -> io::Result<Self> {
+        Ok(Self {
+            restored: RestoredNode::read(config)?,
             silent_since: BTreeMap::new(),
             stable_since: None,
-        }
+        })
     }
 }
 
@@ -64,7 +65,7 @@ impl ClusterThread {
             return self.control_plane.propose_if_unchanged(entry);
         }
         let path = RestoredNode::path(&self.shared.config().1);
-        if fs::remove_file(&path).is_ok() || !path.exists() {
+        if file_ops::remove(&path).is_ok() {
             self.reconcile.restored = None;
         }
     }

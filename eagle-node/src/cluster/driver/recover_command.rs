@@ -9,9 +9,10 @@ use std::path::Path;
 use super::{BusOptions, RAFT_TUNING};
 use crate::{
     cluster::{
-        ClusterRecoveryError, ClusterRequest, ClusterResponse, StoredClusterState,
+        ClusterRecoveryError, ClusterRequest, ClusterResponse, StoreError, StoredClusterState,
         raft::store::ClusterStore,
     },
+    file_ops,
     topology::{NodeId, SlotSet},
 };
 
@@ -61,7 +62,7 @@ pub(crate) fn has_damaged_state(path: &Path) -> bool {
 }
 
 fn open_state(path: &Path) -> Result<(ClusterStore, StoredClusterState), ClusterRecoveryError> {
-    if !path.exists() {
+    if !file_ops::exists(path).map_err(|error| StoreError::Open(path.to_path_buf(), error))? {
         return Err(ClusterRecoveryError::NoFile(path.to_path_buf()));
     }
     let (store, persisted) = ClusterStore::open(path)?;

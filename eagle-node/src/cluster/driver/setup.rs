@@ -137,7 +137,9 @@ fn open_store(
     }
     // `None`: with a new random node ID.
     let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
-    let restored = RestoredNode::read(config).and_then(|node| node.first_log(identity.id, local));
+    let restored = RestoredNode::read(config)
+        .map_err(|error| StoreError::Open(RestoredNode::path(config), error))?;
+    let restored = restored.and_then(|node| node.first_log(identity.id, local));
     let persisted = restored.unwrap_or(persisted);
     let (identity, new_log) = (Some(identity), Some(persisted));
     let write = StateWrite { identity, new_log, ..StateWrite::default() };

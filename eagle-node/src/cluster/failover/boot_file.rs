@@ -8,7 +8,7 @@
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
-use crate::config::rewrite::replace_file;
+use crate::file_ops;
 
 const FILE_NAME: &str = "eagle.boot";
 const UNKNOWN_BOOT_ID: &str = "-";
@@ -28,8 +28,15 @@ fn current_boot_id() -> String {
 }
 
 impl BootRecord {
-    pub(super) fn read(dir: &Path) -> Option<Self> {
-        let text = fs::read_to_string(dir.join(FILE_NAME)).ok()?;
+    /// `None` if the file is absent or damaged.
+    pub(super) fn read(dir: &Path) -> io::Result<Option<Self>> {
+        let path = dir.join(FILE_NAME);
+        let text = file_ops::read_text(&path)
+            .map_err(|error| file_ops::with_path(&error, "read", &path))?;
+        Ok(text.as_deref().and_then(Self::parse))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [boot_id, salt, is_clean_shutdown] = fields[..] else { return None };
         Some(Self {
@@ -41,12 +48,13 @@ impl BootRecord {
 
     pub(super) fn write(dir: &Path, salt: u64, is_clean_shutdown: bool) -> io::Result<()> {
         let text = format!("{} {salt} {}\n", current_boot_id(), u8::from(is_clean_shutdown));
-        replace_file(&dir.join(FILE_NAME), text.as_bytes())
+        file_ops::replace(&dir.join(FILE_NAME), text.as_bytes())
     }
 
     /// The file's ctime, in seconds and nanoseconds.
-    pub(super) fn changed_at(dir: &Path) -> (i64, i64) {
-        fs::metadata(dir.join(FILE_NAME)).map_or((0, 0), |file| (file.ctime(), file.ctime_nsec()))
+    pub(super) fn changed_at(dir: &Path) -> io::Result<(i64, i64)> {
+        let file = file_ops::metadata(&dir.join(FILE_NAME))?;
+        Ok(file.map_or((0, 0), |file| (file.ctime(), file.ctime_nsec())))
     }
 
     /// Whether the machine may have rebooted since a process that did not shut down cleanly.
@@ -68,7 +76,7 @@ mod tests {
     fn only_a_reboot_without_a_clean_shutdown_is_a_power_loss() {
         // A process crash is not a power loss.
         let dir = tempfile::tempdir().expect("a directory");
-        let read = || BootRecord::read(dir.path()).expect("a record");
+        let read = || BootRecord::read(dir.path()).unwrap().expect("a record");
         BootRecord::write(dir.path(), 7, false).expect("written");
         assert!(read().salt == 7 && !read().has_lost_power());
         for (text, has_lost_power) in [("before 7 1\n", false), ("before 7 0\n", true)] {

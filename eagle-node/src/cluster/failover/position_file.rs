@@ -36,7 +36,8 @@ use serde::{Deserialize, Serialize};
 use super::{boot_file::BootRecord, incarnation};
 use crate::{
     cluster::{GenerationWatermark, PoolReport},
-    config::{SyncMode, rewrite::replace_file},
+    config::SyncMode,
+    file_ops,
     os::{entropy::entropy, threads::spawn_named},
     replication::replica::position_mark::highest_offset,
     shared::{SharedState, cluster::pool_positions::PoolPosition},
@@ -84,15 +85,15 @@ pub(crate) struct PoolsAtStartup {
 }
 
 impl PoolsAtStartup {
-    /// Returns `None` if there are none, or they cannot be opened.
     pub(crate) fn inspect(
+        first: &PoolFile,
         pools: &[(u16, PathBuf)],
         are_unprotected: bool,
         had_unsafe_shutdown: bool,
-    ) -> Option<Self> {
-        let pool_id = PoolFile::open_read_only(&pools.first()?.1).ok()?.superblock().pool_id;
-        let files = pools.iter().map(|(_, path)| fs::metadata(path).ok()).collect::<Option<_>>()?;
-        Some(Self { pool_id, files, had_unsafe_shutdown, are_unprotected })
+    ) -> io::Result<Self> {
+        let pool_id = first.superblock().pool_id;
+        let files = pools.iter().map(|(_, path)| fs::metadata(path)).collect::<Result<_, _>>()?;
+        Ok(Self { pool_id, files, had_unsafe_shutdown, are_unprotected })
     }
 }
 
@@ -138,24 +139,29 @@ impl PositionRecord {
     }
 
     /// Whether files were overwritten in place. A change of their owner looks the same.
-    fn has_overwritten_files(&self, dir: &Path, found: &PoolsAtStartup) -> bool {
+    fn has_overwritten_files(&self, boot_changed: FileTime, found: &PoolsAtStartup) -> bool {
         let is_overwritten = |file: &fs::Metadata| {
             (file.ctime(), file.ctime_nsec())
                 > (file.mtime(), file.mtime_nsec()).max(self.boot_changed)
         };
-        BootRecord::changed_at(dir) != self.boot_changed || found.files.iter().any(is_overwritten)
+        boot_changed != self.boot_changed || found.files.iter().any(is_overwritten)
     }
+}
+
+fn read_file(dir: &Path) -> io::Result<Option<Vec<u8>>> {
+    let path = dir.join(FILE_NAME);
+    file_ops::read(&path).map_err(|error| file_ops::with_path(&error, "read", &path))
 }
 
 /// Determines the incarnation of pools that existed at startup, and updates the record to match
 /// them.
 fn find_incarnation(
-    dir: &Path,
+    (boot, boot_changed): (Option<BootRecord>, FileTime),
     found: &PoolsAtStartup,
     record: &mut PositionRecord,
     (is_resharded, sync): (bool, SyncMode),
 ) -> u64 {
-    let Some(boot) = BootRecord::read(dir) else {
+    let Some(boot) = boot else {
         return incarnation::successor(found.pool_id, entropy());
     };
     // The previous incarnation, which is stored XORed with the pool ID.
@@ -163,7 +169,7 @@ fn find_incarnation(
     // An older release keeps no record.
     let is_recorded = record.pool_id == found.pool_id;
     let is_copy = is_recorded && record.has_other_files(found);
-    let is_overwritten = is_recorded && record.has_overwritten_files(dir, found);
+    let is_overwritten = is_recorded && record.has_overwritten_files(boot_changed, found);
     if boot.has_rebooted() {
         record.watermarks.values_mut().for_each(|watermark| watermark.is_before_reboot = true);
     }
@@ -202,11 +208,13 @@ struct PositionFile {
 impl PositionFile {
     /// Stores an incarnation durably, and then the record.
     fn store(&mut self, incarnation: u64, is_clean_shutdown: bool) -> io::Result<()> {
+        // After a failure, the next iteration starts over instead of writing to a replaced file.
+        self.file = None;
         BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_clean_shutdown)?;
         self.incarnation = incarnation;
-        self.record.boot_changed = BootRecord::changed_at(&self.dir);
+        self.record.boot_changed = BootRecord::changed_at(&self.dir)?;
         let path = self.dir.join(FILE_NAME);
-        replace_file(&path, &self.record.encode())?;
+        file_ops::replace(&path, &self.record.encode())?;
         self.file = Some(OpenOptions::new().write(true).open(path)?);
         Ok(())
     }
@@ -297,7 +305,7 @@ impl PositionRecorder {
 
     /// Whether this file was restored with the pools: it was created after they were last used.
     pub(crate) fn is_copied_file(&self, path: &Path) -> bool {
-        let created = fs::metadata(path).and_then(|file| file.created()).ok();
+        let created = file_ops::retry(|| fs::metadata(path)).and_then(|file| file.created()).ok();
         let created = created.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
         let created = created.map(|at| (at.as_secs().cast_signed(), i64::from(at.subsec_nanos())));
         self.are_pools_copied && created.is_some_and(|at| at > self.initial_record.boot_changed)
@@ -306,7 +314,7 @@ impl PositionRecorder {
     /// Determines the incarnation of the node's pools, stores it, and starts the thread.
     ///
     /// # Errors
-    /// A pool's metadata cannot be read, or the thread cannot be spawned.
+    /// A file cannot be read, or the thread cannot be spawned.
     pub(crate) fn start(
         shared: &Arc<SharedState>,
         dir: &Path,
@@ -314,18 +322,19 @@ impl PositionRecorder {
         pools: &[&PoolFile],
     ) -> io::Result<Arc<Self>> {
         let pool_id = pools[0].superblock().pool_id;
-        let stored = fs::read(dir.join(FILE_NAME)).ok().map(|bytes| PositionRecord::decode(&bytes));
+        let (boot, boot_changed) = (BootRecord::read(dir)?, BootRecord::changed_at(dir)?);
+        let stored = read_file(dir)?.map(|bytes| PositionRecord::decode(&bytes));
         let is_torn = stored.as_ref().is_some_and(Option::is_none);
         let mut record = stored.flatten().unwrap_or_default();
         let recorded = found.filter(|found| record.pool_id == found.pool_id);
         let are_pools_copied = recorded.is_some_and(|found| record.has_other_files(found));
         let is_restored = are_pools_copied
-            || recorded.is_some_and(|found| record.has_overwritten_files(dir, found));
-        let has_lost_power = BootRecord::read(dir).is_some_and(|boot| boot.has_lost_power())
+            || recorded.is_some_and(|found| record.has_overwritten_files(boot_changed, found));
+        let has_lost_power = boot.as_ref().is_some_and(BootRecord::has_lost_power)
             || found.is_some_and(|found| found.had_unsafe_shutdown);
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
-            find_incarnation(dir, found, &mut record, changes)
+            find_incarnation((boot, boot_changed), found, &mut record, changes)
         });
         if is_torn {
             incarnation = incarnation::successor(incarnation, entropy());
@@ -348,7 +357,7 @@ impl PositionRecorder {
             is_closed: false,
         };
         // Without `eagle.boot` the next start could not detect a power loss.
-        if file.store(incarnation, false).is_err() {
+        if file_ops::retry(|| file.store(incarnation, false)).is_err() {
             incarnation = incarnation::successor(incarnation, entropy());
         }
         let generation = (!is_torn).then_some(record.generation);

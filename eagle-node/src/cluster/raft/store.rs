@@ -21,6 +21,7 @@ use redb::{Database, DatabaseError, ReadableDatabase as _, ReadableTable as _, T
 use super::store_file::StoreBackend;
 use crate::{
     cluster::{NodeIdentity, PersistedLog, StateWrite, StoreError},
+    file_ops,
     release::FeatureVersion,
 };
 
@@ -58,7 +59,7 @@ fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, Stor
 
 /// Recognizes Redis' text, so that nobody is told to remove a damaged file with a node's votes.
 fn has_redis_format(path: &Path) -> bool {
-    path.is_file()
+    matches!(file_ops::is_file(path), Ok(true))
         && std::fs::read_to_string(path).is_ok_and(|text| text.contains("vars currentEpoch "))
 }
 
@@ -75,8 +76,15 @@ impl ClusterStore {
     pub(crate) fn open(
         path: &Path,
     ) -> Result<(Self, Option<(NodeIdentity, PersistedLog)>), StoreError> {
-        let has_sync_failed = Arc::default();
-        let database = Some(open(path, &has_sync_failed)?);
+        let has_sync_failed = Arc::<AtomicBool>::default();
+        let database = Some(match open(path, &has_sync_failed) {
+            // Damage makes a member set its pools aside, so one failed read must not count as that.
+            Err(error) if error.is_damage() && !has_sync_failed.load(Ordering::Acquire) => {
+                open(path, &has_sync_failed)?
+            }
+            Err(error) if error.is_damage() => return Err(StoreError::SyncFailed(Box::new(error))),
+            opened => opened?,
+        });
         let format = FeatureVersion::FIRST.formats().cluster;
         let mut store = Self {
             path: path.to_path_buf(),

@@ -16,9 +16,6 @@ use crate::{
 
 /// How a node's input begins: with its greeting, or with its login as [`crate::acl::NODE_USER`].
 const NODE_PREFIXES: [&[u8]; 2] = [NODE_GREETING, b"*3\r\n$4\r\nAUTH\r\n$12\r\ncluster node\r\n"];
-/// The maximum number of unidentified connections of a core. The oldest is refused first, so silent
-/// clients cannot keep a node out.
-pub(crate) const UNIDENTIFIED_MAX: usize = 32;
 /// How long a connection may stay unidentified, in microseconds. It includes a TLS handshake.
 const GREETING_TIMEOUT_US: u64 = 500_000;
 /// How long a connection may use the reserve without logging in, in microseconds.
@@ -50,11 +47,13 @@ pub(crate) fn identify(core: &mut Core, session: &mut Session, input: &[u8]) {
     }
 }
 
-/// Refuses the unidentified connections that are too old, or too many.
+/// Refuses the unidentified connections that are too old, or too many. The oldest is refused
+/// first, so silent clients cannot keep a node out.
 pub(super) fn refuse_overdue(core: &mut Core, now: TurnTime) {
     let unidentified = &core.sessions.unidentified;
     let expired = unidentified.partition_point(|(_, until_us)| *until_us <= now.mono_us);
-    for _ in 0..expired.max(unidentified.len().saturating_sub(UNIDENTIFIED_MAX)) {
+    let limit = core.shared.client_permits.unidentified_max(&core.config);
+    for _ in 0..expired.max(unidentified.len().saturating_sub(limit)) {
         let Some((conn, _)) = core.sessions.unidentified.pop_front() else { break };
         core.metrics.stats.rejected_connections += 1;
         let Some(session) = core.sessions.get_mut(conn) else { continue };

@@ -29,6 +29,7 @@ mod blocking;
 mod commands;
 pub(crate) mod direct;
 mod driver;
+mod flush;
 pub(crate) mod linked;
 pub(crate) mod multi_step;
 mod offloaded;
@@ -186,6 +187,9 @@ impl Core {
 
     /// Unlocks the keys and replies, once all shards have prepared or some have failed.
     fn conclude_transaction(&mut self, index: u32, state: TransactionState, now: TurnTime) {
+        if matches!(&state.work, TransactionWork::MultiStep(command) if command.flush.is_some()) {
+            return self.continue_flush(index, Box::new(state), now);
+        }
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let FanOut { conn, failure, .. } = fan_out;
         if !state.is_nested {

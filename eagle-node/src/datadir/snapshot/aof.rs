@@ -18,9 +18,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::install::{directory_of, link_or_copy, log_imported, preserved_path, update_alias};
+use super::install::{link_or_copy, log_imported, preserved_path, update_alias};
 use crate::{
-    config::{Config, rewrite::replace_file},
+    config::Config,
+    file_ops::{self, directory_of},
     import::{
         known_files::{KnownFiles, is_foreign},
         source::redis_aof,
@@ -81,11 +82,14 @@ fn replace_parts(snapshot: &Path, manifest: &Path, old: &[PathBuf]) -> io::Resul
         // A start without pools would take a later time for newer data than the snapshot's.
         increment.set_modified(base.modified()?)?;
         increment.sync_all()?;
-        File::open(dir)?.sync_all()?;
-        replace_file(manifest, (line(&new[0], 'b') + &line(&new[1], 'i')).as_bytes())
+        file_ops::sync_dir(dir)?;
+        file_ops::replace(manifest, (line(&new[0], 'b') + &line(&new[1], 'i')).as_bytes())
     });
     if result.is_err() {
-        new.iter().for_each(|file| drop(fs::remove_file(file)));
+        // The new manifest stays if its rollback has failed too.
+        if !fs::read_to_string(manifest)?.contains(&line(&new[0], 'b')) {
+            new.iter().for_each(|file| drop(fs::remove_file(file)));
+        }
         return result;
     }
     // A manifest may name a file elsewhere, which is not this node's to move or delete.
@@ -110,8 +114,8 @@ fn create_archive(manifest: &Path, parts: &[PathBuf]) -> io::Result<Option<PathB
     let Some(last) = parts.iter().rfind(|file| is_foreign(file)) else { return Ok(None) };
     let archive = preserved_path(directory_of(manifest), "imported", last)?;
     fs::create_dir_all(&archive)?;
-    replace_file(&same_name_in(&archive, manifest), &fs::read(manifest)?)?;
-    File::open(directory_of(&archive))?.sync_all()?;
+    file_ops::replace(&same_name_in(&archive, manifest), &fs::read(manifest)?)?;
+    file_ops::sync_dir(directory_of(&archive))?;
     Ok(Some(archive))
 }
 

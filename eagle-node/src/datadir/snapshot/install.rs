@@ -20,9 +20,10 @@ use std::{
 use chrono::{DateTime, Utc};
 use eagle_shard::compact_sort::CompactSort;
 
-use super::{aof, free_and_reserved_bytes, with_path};
+use super::{aof, free_and_reserved_bytes};
 use crate::{
     config::Config,
+    file_ops::{self, directory_of, with_path},
     import::{
         known_files::{FileFingerprint, KnownFiles, is_foreign},
         source::{loadable_files, may_share_dir, snapshot_paths},
@@ -50,7 +51,7 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     // The snapshot is safe, so a read-only `dir` must not fail it, or prevent a shutdown.
     if (is_alias_known || !may_share_dir(config))
         && !aof::is_in_use(config)
-        && let Err(error) = update_alias(&newest, &alias, is_alias_known)
+        && let Err(error) = file_ops::retry(|| update_alias(&newest, &alias, is_alias_known))
     {
         tracing::error!("'{}' is out of date, and cannot be replaced: {error}", alias.display());
     }
@@ -81,9 +82,12 @@ pub(crate) fn remove_unfinished(config: &Config) {
 
 /// Keeps a file that is about to be replaced, unless it is an earlier snapshot of this data.
 fn preserve_unless_own(path: &Path, is_known: bool) -> io::Result<()> {
-    if path.is_file() && !is_known {
+    if !file_ops::is_file(path)? {
+        return Ok(());
+    }
+    if !is_known {
         preserve(path)?;
-    } else if path.is_file() && is_foreign(path) {
+    } else if is_foreign(path) {
         log_imported(path, &link_or_rename(path, "imported")?);
     }
     Ok(())
@@ -105,7 +109,7 @@ fn link_or_rename(path: &Path, label: &str) -> io::Result<PathBuf> {
     let kept = preserved_path(path, label, path)?;
     // A link leaves the file in place if the snapshot fails. Another user's may not be linked.
     fs::hard_link(path, &kept).or_else(|_| fs::rename(path, &kept))?;
-    File::open(directory_of(path))?.sync_all()?;
+    file_ops::sync_dir(directory_of(path))?;
     Ok(kept)
 }
 
@@ -120,24 +124,25 @@ pub(super) fn preserved_path(path: &Path, label: &str, file: &Path) -> io::Resul
 /// Makes `alias` equal to the newest snapshot. If that is impossible, it is removed: a backup job
 /// must fail rather than copy old data.
 pub(super) fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::Result<()> {
-    if fs::canonicalize(alias).ok() == Some(fs::canonicalize(newest)?) {
+    if file_ops::optional(fs::canonicalize(alias))? == Some(fs::canonicalize(newest)?) {
         return Ok(());
     }
     preserve_unless_own(alias, is_known)?;
     let temp = alias_temp_path(alias);
-    let _ = fs::remove_file(&temp);
-    if let Err(error) = link_or_copy(newest, &temp).and_then(|()| fs::rename(&temp, alias)) {
+    // A leftover is a link to an older snapshot, which a copy would overwrite.
+    let linked = file_ops::unlink(&temp).and_then(|()| link_or_copy(newest, &temp));
+    if let Err(error) = linked.and_then(|()| fs::rename(&temp, alias)) {
         let _ = fs::remove_file(&temp);
         tracing::warn!(
             "The snapshot is only in snapshot-dir, not at '{}': {error}",
             alias.display()
         );
-        if !alias.exists() {
+        if !file_ops::exists(alias)? {
             return Ok(());
         }
         fs::remove_file(alias)?;
     }
-    File::open(directory_of(alias))?.sync_all()
+    file_ops::sync_dir(directory_of(alias))
 }
 
 pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -157,25 +162,21 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
-pub(super) fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Renames a complete file into place. The previous one gets a dated name, and the oldest are
 /// deleted.
 fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()> {
     let directory = directory_of(final_path);
     if keep > 1
-        && let Ok(taken) = fs::metadata(final_path).and_then(|before| before.modified())
+        && let Some(before) = file_ops::metadata(final_path)?
     {
-        let older = dated_path(final_path, taken);
+        let older = dated_path(final_path, before.modified()?);
         match fs::hard_link(final_path, &older) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
     }
     fs::rename(temp, final_path)?;
-    File::open(directory)?.sync_all()?;
+    file_ops::sync_dir(directory)?;
     let mut older = older_snapshots(directory, final_path)?;
     let surplus = older.len().saturating_sub(keep as usize - 1);
     older.drain(..surplus).try_for_each(fs::remove_file)
@@ -198,9 +199,15 @@ fn parts_of_name(final_path: &Path) -> (String, String) {
 }
 
 /// The files that rotation would delete in time.
-pub(crate) fn dated_snapshots(config: &Config) -> Vec<PathBuf> {
+pub(crate) fn dated_snapshots(config: &Config) -> io::Result<Vec<PathBuf>> {
     let [newest, _] = snapshot_paths(config);
-    older_snapshots(directory_of(&newest), &newest).unwrap_or_default()
+    match older_snapshots(directory_of(&newest), &newest) {
+        // Rotation cannot list them either.
+        Err(error) if file_ops::is_absent(&error) || file_ops::is_read_only(&error) => {
+            Ok(Vec::new())
+        }
+        found => found,
+    }
 }
 
 /// All older snapshots, oldest first. Other files are not included.
@@ -264,6 +271,6 @@ mod tests {
             let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + snapshot_id);
             File::open(&final_path).unwrap().set_modified(taken).unwrap();
         }
-        assert!(others.iter().all(|name| directory.path().join(name).exists()));
+        assert!(others.iter().all(|name| directory.path().join(name).try_exists().unwrap()));
     }
 }

@@ -38,7 +38,7 @@
 //!   retries, first with a smaller increment.
 //! - If hole punching fails, the file retains the space.
 
-use std::ops::Range;
+use std::{ops::Range, sync::atomic::Ordering};
 
 use eagle_pmem::{LogPosition, Stage, SyncTicket};
 
@@ -696,6 +696,7 @@ impl ShardEngine {
                 os_error(code)
             );
         }
+        self.shared.integrity.has_storage_failed.store(true, Ordering::Release);
         StorageFailed
     }
 

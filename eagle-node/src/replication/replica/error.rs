@@ -94,9 +94,9 @@ pub enum RoleChangeError {
     /// `FAILOVER ABORT` without a failover.
     #[error("ERR No failover in progress.")]
     NoFailover,
-    /// The link thread cannot be spawned.
-    #[error("ERR no thread for it: {0}")]
-    NoThread(io::Error),
+    /// The new role cannot be stored.
+    #[error("MISCONF The role is not changed, because 'eagle.role' cannot be written: {0}")]
+    NotStored(io::Error),
     /// The role thread has exited.
     #[error("ERR the server is shutting down")]
     ShuttingDown,

@@ -83,8 +83,8 @@ impl RoleSwitcher {
             return Err(RoleChangeError::NoFailover);
         }
         tracing::warn!("FAILOVER aborted by a client");
-        self.advance_failover();
-        Ok(())
+        self.failover = None;
+        self.resume_as_primary()
     }
 
     /// Called at shutdown. The server keeps its current role, because the target may be a primary.
@@ -101,7 +101,8 @@ impl RoleSwitcher {
         match self.shared.primary_link.failover.get() {
             WaitingForSync => self.wait_for_sync(&mut failover),
             InProgress => {}
-            Aborting => return self.resume_as_primary(),
+            // The error is logged, and no client waits for it.
+            Aborting => return drop(self.resume_as_primary()),
             Idle => return self.pause_writes(false),
         }
         self.failover = Some(failover);
@@ -158,20 +159,24 @@ impl RoleSwitcher {
         }
     }
 
-    fn resume_as_primary(&mut self) {
+    /// Ends an aborted failover. A server that cannot store its role stays a replica.
+    fn resume_as_primary(&mut self) -> Result<(), RoleChangeError> {
+        // The empty address means no primary. Without one nobody accepts writes, so it tries twice.
+        let promoted = self.replicate_from("").or_else(|_| self.replicate_from(""));
         // A core that resumed writes before it knows its role would reject them.
-        if let Err(reason) = self.promote_on_all_cores() {
+        let loader = ShardedLoader::open(&self.listeners, false);
+        if let Err(reason) = loader.and_then(|mut loader| loader.ping_all_cores()) {
             tracing::warn!("Writes that FAILOVER has paused may be refused: {reason}");
         }
         self.pause_writes(false);
         self.shared.primary_link.failover.transition(Aborting, Idle);
-    }
-
-    /// Makes this server a primary, and waits until each core knows that.
-    fn promote_on_all_cores(&mut self) -> Result<(), Box<dyn std::error::Error>> {
-        // The empty address means no primary. The loader has an in-process connection to each core.
-        self.replicate_from("")?;
-        Ok(ShardedLoader::open(&self.listeners, false)?.ping_all_cores()?)
+        if promoted.is_err() {
+            // The old link would go on asking the target to promote itself.
+            self.end_link();
+            let primary = self.shared.config().1.replica.primary.clone();
+            self.replicate_from(&primary)?;
+        }
+        promoted
     }
 
     fn pause_writes(&self, is_paused: bool) {

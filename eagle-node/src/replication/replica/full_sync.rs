@@ -26,10 +26,11 @@ use super::{
 use crate::{
     client::{connection::ServerConnection, sharded_loader::ShardedLoader},
     config::{Config, PoolMode},
+    file_ops,
     import::{
         FULL_SYNC_MARKER,
         error::ImportError,
-        files::{has_import_marker, remove_import_marker, unix_ms, write_import_marker},
+        files::{await_marker_removal, has_import_marker, unix_ms, write_import_marker},
         rdb::{self, LoadOptions},
         source::{incomplete_snapshot_path, snapshot_paths},
         sync_files::{
@@ -61,7 +62,7 @@ pub(super) fn full_sync(
     let file = File::create_new(dir.join(SNAPSHOT_FILE))?;
     let result = replace_data(link, connection, file, offset);
     // A shutdown may have interrupted the load.
-    if !has_import_marker(dir) {
+    if matches!(has_import_marker(dir), Ok(false)) {
         remove_sync_snapshot(dir);
     }
     result
@@ -98,7 +99,11 @@ fn replace_data(
     }
     let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
     shared.loading.begin_import(bytes, unix_ms());
-    let loaded = load(link, &file, &text, kind);
+    let loaded = match load(link, &file, &text, kind) {
+        // The old data is gone, and the file was verified.
+        Err(error) if error.may_be_transient() => load(link, &file, &text, kind),
+        loaded => loaded,
+    };
     if let Err(reason) = &loaded {
         // A partial snapshot must not pass as complete.
         tracing::error!(
@@ -113,7 +118,7 @@ fn replace_data(
         removed?;
     }
     if has_persistence {
-        remove_import_marker(dir)?;
+        await_marker_removal(dir, &link.context.listeners)?;
     }
     if config.tiering {
         // Data is about to use the memory that the readers had.
@@ -140,14 +145,16 @@ fn keep_earlier_values(link: &PrimaryLink, config: &Config) -> Result<(), LinkEr
     }
     // With other damaged keys here, `SAVE` fails and writes the second file.
     let [newest, _] = snapshot_paths(config);
-    let inode = |path: &Path| fs::metadata(path).ok().map(|file| file.ino());
-    let before = [newest, incomplete_snapshot_path(config)].map(|path| (inode(&path), path));
+    let paths = [newest, incomplete_snapshot_path(config)];
+    let inode = |path: &Path| file_ops::metadata(path).map(|file| file.map(|file| file.ino()));
+    let before = [inode(&paths[0])?, inode(&paths[1])?];
     own.call_for_line(&[b"SAVE"])?;
-    let saved = before.iter().find(|(old, path)| inode(path) != *old);
-    let (_, saved) = saved.ok_or(LinkError::EarlierValuesNotKept)?;
+    let after = [inode(&paths[0])?, inode(&paths[1])?];
+    let changed = before.iter().zip(after).position(|(old, new)| *old != new);
+    let saved = &paths[changed.ok_or(LinkError::EarlierValuesNotKept)?];
     let kept = saved.with_file_name(format!("before-sync-{}.rdb", unix_ms()));
     fs::hard_link(saved, &kept).or_else(|_| fs::rename(saved, &kept))?;
-    File::open(&config.snapshot_dir)?.sync_all()?;
+    file_ops::sync_dir(file_ops::directory_of(saved))?;
     tracing::warn!(
         "The primary has damaged keys. Their earlier values stay in '{}'",
         kept.display()

@@ -41,7 +41,6 @@ mod snapshot_check;
 mod spool;
 
 use std::{
-    convert::Infallible,
     io,
     sync::{
         Arc, Mutex, PoisonError,
@@ -54,12 +53,11 @@ use self::{
     cluster_role::GroupRole,
     relay::RelayFn,
     resume_file::ResumeFile,
-    role::{LinkContext, RoleSwitcher},
+    role::{FailedSteps, LinkContext, RoleSwitcher},
 };
 pub use self::{error::RoleChangeError, failover::WritePause, group_file::read_synced_group};
 use crate::{
     client::{LoopbackListeners, TlsConnectFn},
-    config::Config,
     os::threads::spawn_named,
     shared::{SharedState, replication::failover::FailoverRequest},
     topology::GroupId,
@@ -117,6 +115,7 @@ impl ReplicaController {
             pause,
             link,
             failover,
+            failed_steps: FailedSteps::default(),
         };
         spawn_named("role", move || run_role_thread(roles, &receiver))?;
         Ok(Self { shared, requests: Mutex::new(requests) })
@@ -126,7 +125,7 @@ impl ReplicaController {
     /// link: everything received is applied, and then clients may write.
     ///
     /// # Errors
-    /// The link thread cannot be spawned.
+    /// The role cannot be stored, and is unchanged.
     pub fn replicate_from(&self, primary: &str) -> Result<(), RoleChangeError> {
         self.send_replicaof(primary).recv().unwrap_or(Err(RoleChangeError::ShuttingDown))
     }
@@ -134,14 +133,13 @@ impl ReplicaController {
     /// Like `replicate_from`, but does not wait. It is for a transaction that has locked keys,
     /// because received commands may be waiting for those keys. `CONFIG REWRITE` writes the new
     /// role at once.
-    pub fn replicate_from_async(&self, primary: &str) {
-        let change = |config: &Config| {
-            let mut config = config.clone();
-            config.replica.pending_primary = Some(primary.to_owned());
-            Ok::<_, Infallible>(config)
-        };
-        let Ok(()) = self.shared.change_config(change);
+    ///
+    /// # Errors
+    /// As for `replicate_from`.
+    pub fn replicate_from_async(&self, primary: &str) -> Result<(), RoleChangeError> {
+        role_file::request_role(&self.shared, primary, true)?;
         drop(self.send_replicaof(primary));
+        Ok(())
     }
 
     /// Starts a failover, or aborts it with `None`. With `is_async` it does not wait, because the
@@ -207,7 +205,9 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
     loop {
         let role_request = match roles.failover {
             Some(_) => requests.recv_timeout(failover::POLL_PERIOD),
-            None if roles.link.is_some() => requests.recv_timeout(TAILS_INTERVAL),
+            None if roles.link.is_some() || !roles.failed_steps.is_empty() => {
+                requests.recv_timeout(TAILS_INTERVAL)
+            }
             None => requests.recv().map_err(RecvTimeoutError::from),
         };
         roles.advance_failover();
@@ -231,6 +231,7 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
                 return;
             }
             Err(RecvTimeoutError::Timeout) => {
+                roles.retry_failed_steps();
                 if let Some(file) = &roles.context.resume_file {
                     file.update_tails(&roles.shared.pool_positions);
                 }

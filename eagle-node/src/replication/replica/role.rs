@@ -39,7 +39,7 @@ use super::{
     position_mark::SavedPosition,
     relay::{BacklogMessage, RelayFn, query_relay},
     resume_file::ResumeFile,
-    role_file::save_role,
+    role_file::{request_role, save_role},
 };
 use crate::{
     client::{
@@ -47,9 +47,10 @@ use crate::{
         sharded_loader::ShardedLoader,
     },
     config::{Config, PoolMode},
+    file_ops,
     import::{
         FULL_SYNC_MARKER,
-        files::{remove_import_marker, unix_ms, write_import_marker},
+        files::{await_marker_removal, unix_ms, write_import_marker},
     },
     os::threads::spawn_named,
     shared::replication::data_set::DataSetRecord,
@@ -107,6 +108,22 @@ pub(super) struct RoleSwitcher {
     pub(super) pause: Box<dyn WritePause>,
     pub(super) link: Option<LinkThread>,
     pub(super) failover: Option<ActiveFailover>,
+    pub(super) failed_steps: FailedSteps,
+}
+
+/// The steps of a role change that have failed, and are repeated until they succeed.
+#[derive(Default)]
+pub(super) struct FailedSteps {
+    /// The primary for whose link no thread has started.
+    link: Option<String>,
+    /// What `eagle.group` should have.
+    synced_group: Option<Option<GroupId>>,
+}
+
+impl FailedSteps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.link.is_none() && self.synced_group.is_none()
+    }
 }
 
 /// A handle to the link thread.
@@ -123,6 +140,7 @@ impl RoleSwitcher {
             return self.replicate_from(primary);
         }
         self.configure(|config| config.replica.pending_primary = None);
+        save_role(&self.shared);
         Err(RoleChangeError::FailingOver)
     }
 
@@ -136,12 +154,7 @@ impl RoleSwitcher {
             !config.cluster.has_control_plane() && self.shared.primary_link.is_backing_off();
         let keeps_link = is_same && !retries;
         if config.replica.primary != primary && !config.cluster.has_control_plane() {
-            // Save the role first, so that a restart cannot make a replica of a server that has
-            // accepted writes.
-            self.configure(|config| {
-                config.replica.pending_primary.get_or_insert_with(|| primary.to_owned());
-            });
-            save_role(&self.shared);
+            request_role(&self.shared, primary, false)?;
         }
         if !keeps_link {
             self.end_link();
@@ -170,9 +183,26 @@ impl RoleSwitcher {
             tracing::warn!("This server is now a primary, and accepts writes");
             return Ok(());
         }
-        let started = self.spawn_link(primary).map_err(RoleChangeError::NoThread)?;
-        self.link = Some(started);
+        match self.spawn_link(primary) {
+            Ok(started) => self.link = Some(started),
+            Err(error) => {
+                tracing::error!("The link to the primary waits for a thread: {error}");
+                self.failed_steps.link = Some(primary.to_owned());
+            }
+        }
         Ok(())
+    }
+
+    /// Repeats the steps that have failed. Their first failure was logged.
+    pub(super) fn retry_failed_steps(&mut self) {
+        if let Some(primary) = &self.failed_steps.link
+            && let Ok(started) = self.spawn_link(primary)
+        {
+            (self.link, self.failed_steps.link) = (Some(started), None);
+        }
+        self.failed_steps.synced_group.take_if(|group| {
+            write_synced_group(Path::new(&self.shared.config().1.dir), *group).is_ok()
+        });
     }
 
     /// Before shutdown, asks the primary to remove this node from the in-sync set, so that no write
@@ -200,6 +230,7 @@ impl RoleSwitcher {
 
     /// Ends the link, after applying everything received.
     pub(super) fn end_link(&mut self) {
+        self.failed_steps.link = None;
         if let Some(old_link) = self.link.take() {
             old_link.stop_flag.store(true, Ordering::Release);
             // The thread may be waiting for its primary or for a retry. Received data can still be
@@ -218,9 +249,12 @@ impl RoleSwitcher {
             self.delete_all_data();
         }
         let config = self.shared.config().1;
+        self.failed_steps.synced_group = None;
+        let write = || write_synced_group(Path::new(&config.dir), synced_group);
         if config.pool != PoolMode::None
-            && let Err(error) = write_synced_group(Path::new(&config.dir), synced_group)
+            && let Err(error) = file_ops::retry(write)
         {
+            self.failed_steps.synced_group = Some(synced_group);
             tracing::error!("'eagle.group' cannot be written in '{}': {error}", config.dir);
         }
     }
@@ -240,7 +274,8 @@ impl RoleSwitcher {
         let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
         // After a crash the next start finds this marker file, and deletes the rest.
         let marked = if has_persistence {
-            write_import_marker(dir, &format!("{FULL_SYNC_MARKER}another group"))
+            let write = || write_import_marker(dir, &format!("{FULL_SYNC_MARKER}another group"));
+            write().or_else(|_| write())
         } else {
             Ok(())
         };
@@ -252,16 +287,12 @@ impl RoleSwitcher {
             }
             Ok(())
         });
-        // Clients may only write after this, because a start that finds the marker deletes their
-        // writes too.
-        while has_persistence
-            && !self.listeners.is_closed()
-            && let Err(reason) = remove_import_marker(dir)
-        {
-            tracing::error!("{reason}");
-            thread::sleep(STOP_POLL_INTERVAL);
-        }
-        match cleared {
+        let unmarked = if has_persistence && !self.listeners.is_closed() {
+            await_marker_removal(dir, &self.listeners)
+        } else {
+            Ok(())
+        };
+        match cleared.and(unmarked) {
             Ok(()) => tracing::info!("The keys of the old group were removed"),
             Err(reason) => tracing::error!("The keys of the old group are still here: {reason}"),
         }

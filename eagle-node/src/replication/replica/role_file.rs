@@ -7,19 +7,24 @@
 
 use std::{
     convert::Infallible,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
 
 use serde::{Deserialize, Serialize};
 
+use super::error::RoleChangeError;
 use crate::{
-    config::{Config, PoolMode, rewrite::replace_file},
+    config::{Config, PoolMode},
+    file_ops,
     shared::SharedState,
 };
 
 const FILE_NAME: &str = "eagle.role";
+
+/// `CONFIG REWRITE` and a role change may run concurrently.
+static WRITER: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedRole {
@@ -65,7 +70,7 @@ pub(crate) fn restore_role(config: &mut Config) -> Result<(), RoleFileError> {
     let Some(saved) = read(config).map_err(failed)? else { return Ok(()) };
     if !saved.applies_to(config) {
         tracing::info!("The configuration has changed, and replaces the role in {FILE_NAME}");
-        return remove(&path).map_err(failed);
+        return file_ops::remove(&path).map_err(failed);
     }
     tracing::warn!(
         "This server starts as {}, as it was last, and not as {}, as is configured. To change \
@@ -89,43 +94,79 @@ pub(crate) fn preview_role(config: &mut Config) -> Result<(), RoleFileError> {
 
 /// The saved role of this server, if there is one.
 fn read(config: &Config) -> io::Result<Option<SavedRole>> {
-    let saved: SavedRole = match fs::read(path_in(config)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => serde_json::from_slice(&text?)?,
-    };
+    let Some(text) = file_ops::read(&path_in(config))? else { return Ok(None) };
+    let saved: SavedRole = serde_json::from_slice(&text)?;
     // `PoolMode::None` means no persistence.
     Ok((config.pool != PoolMode::None || saved.port == config.port).then_some(saved))
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)?;
-    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
-}
-
-/// Saves the server's current or upcoming role. A failover continues even if this fails.
-pub(crate) fn save_role(shared: &SharedState) {
-    /// `CONFIG REWRITE` and a role change may run concurrently.
-    static WRITER: Mutex<()> = Mutex::new(());
+/// Stores an upcoming role, and then makes it the `pending_primary`. So a restart cannot make a
+/// replica of a server that has accepted writes. A role that is pending already was requested
+/// later, and stays unless this one `is_newest`.
+pub(super) fn request_role(
+    shared: &SharedState,
+    primary: &str,
+    is_newest: bool,
+) -> Result<(), RoleChangeError> {
     let _one_at_a_time = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
     let config = shared.config().1;
-    if !config.cluster.has_control_plane()
-        && let Err(error) = write(&config)
-    {
-        let path = path_in(&config);
-        tracing::error!("{}: {error}. A restart may undo the change of role", path.display());
+    if config.replica.pending_primary.is_some() && !is_newest {
+        return Ok(());
+    }
+    match write(&config, primary) {
+        Ok(()) => {}
+        // Its start has warned that it can keep nothing there.
+        Err(error) if config.pool == PoolMode::None && file_ops::is_read_only(&error) => {
+            log_unsaved(&config, &error)
+        }
+        Err(error) => {
+            tracing::error!("{}: {error}. The role is not changed", path_in(&config).display());
+            return Err(RoleChangeError::NotStored(error));
+        }
+    }
+    let change = |config: &Config| {
+        let mut config = config.clone();
+        config.replica.pending_primary = Some(primary.to_owned());
+        Ok::<_, Infallible>(config)
+    };
+    let Ok(()) = shared.change_config(change);
+    Ok(())
+}
+
+/// Updates the file after a change of the configured or the pending role.
+pub(super) fn save_role(shared: &SharedState) {
+    let _one_at_a_time = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
+    let config = shared.config().1;
+    let primary = config.replica.pending_primary.as_ref().unwrap_or(&config.replica.primary);
+    if let Err(error) = file_ops::retry(|| write(&config, primary)) {
+        log_unsaved(&config, &error);
     }
 }
 
-fn write(config: &Config) -> io::Result<()> {
-    let (replica, path) = (&config.replica, path_in(config));
-    // `pending_primary` is a change of role that is requested and not yet in effect.
-    let replicaof = replica.pending_primary.as_ref().unwrap_or(&replica.primary).clone();
-    if replicaof == replica.configured_primary {
-        return if matches!(read(config), Ok(None)) { Ok(()) } else { remove(&path) };
+fn log_unsaved(config: &Config, error: &io::Error) {
+    let path = path_in(config);
+    tracing::error!("{}: {error}. A restart may undo the change of role", path.display());
+}
+
+fn write(config: &Config, primary: &str) -> io::Result<()> {
+    if config.cluster.has_control_plane() {
+        return Ok(());
     }
-    let saved =
-        SavedRole { replicaof, configured: replica.configured_primary.clone(), port: config.port };
-    replace_file(&path, format!("{}\n", serde_json::to_string(&saved)?).as_bytes())
+    let (replica, path) = (&config.replica, path_in(config));
+    if primary == replica.configured_primary {
+        return match read(config) {
+            Ok(None) => Ok(()),
+            // It may be the file of another server.
+            Err(error) if config.pool == PoolMode::None => Err(error),
+            _ => file_ops::remove(&path),
+        };
+    }
+    let saved = SavedRole {
+        replicaof: primary.to_owned(),
+        configured: replica.configured_primary.clone(),
+        port: config.port,
+    };
+    file_ops::replace(&path, format!("{}\n", serde_json::to_string(&saved)?).as_bytes())
 }
 
 /// Called when `CONFIG REWRITE` has written this `replicaof`. The next start reads it, unless a

@@ -15,13 +15,13 @@ use std::{
     str::FromStr,
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::rewrite::replace_file;
+use crate::file_ops;
 
 pub(crate) const FILE_NAME: &str = "eagle.backup";
 
@@ -100,16 +100,16 @@ impl DataSetRecord {
         }
     }
 
-    pub(crate) fn read(path: &Path) -> Option<Self> {
-        let text = fs::read_to_string(path).ok()?;
+    pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
+        let Some(Ok(text)) = file_ops::read(path)?.map(String::from_utf8) else { return Ok(None) };
         let record = text.lines().find_map(|line| serde_json::from_str(line).ok());
         let urls = text.lines().filter(|line| !line.starts_with('{')).map(str::to_owned).collect();
-        Some(Self { urls, ..record.unwrap_or_default() })
+        Ok(Some(Self { urls, ..record.unwrap_or_default() }))
     }
 
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         let lines = [&[serde_json::to_string(self)?], &self.urls[..]].concat();
-        replace_file(path, (lines.join("\n") + "\n").as_bytes())
+        file_ops::replace(path, (lines.join("\n") + "\n").as_bytes())
     }
 }
 
@@ -120,12 +120,16 @@ pub struct DataSetState {
     /// `None` if the node keeps no such file.
     path: Option<PathBuf>,
     record: Mutex<DataSetRecord>,
+    /// The last write of the file has failed.
+    is_unsaved: AtomicBool,
 }
 
 impl DataSetState {
-    pub(crate) fn new(path: Option<PathBuf>, record: DataSetRecord) -> Self {
-        let stored = path.as_deref().and_then(DataSetRecord::read).unwrap_or_default();
-        let state = Self { id: AtomicU64::new(0), path, record: Mutex::new(stored) };
+    /// `file` is the path and the present contents.
+    pub(crate) fn new(file: Option<(PathBuf, DataSetRecord)>, record: DataSetRecord) -> Self {
+        let (path, stored) = file.unzip();
+        let state =
+            Self { path, record: Mutex::new(stored.unwrap_or_default()), ..Self::default() };
         state.replace(record);
         state
     }
@@ -144,8 +148,25 @@ impl DataSetState {
         change(&mut record);
         record.final_snapshot.get_or_insert(0);
         self.id.store(record.id.0, Ordering::Release);
-        let is_outdated = |path: &&Path| DataSetRecord::read(path).as_ref() != Some(&*record);
-        self.path.as_deref().filter(is_outdated).map_or(Ok(()), |path| record.write(path))
+        file_ops::retry(|| self.save(&record))
+    }
+
+    /// Stores the record, if that has failed before.
+    pub(crate) fn save_if_unsaved(&self) {
+        if self.is_unsaved.load(Ordering::Acquire)
+            && let Ok(record) = self.record.try_lock()
+        {
+            // The first failure was reported, and the next call tries again.
+            drop(self.save(&record));
+        }
+    }
+
+    fn save(&self, record: &DataSetRecord) -> io::Result<()> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let is_current = DataSetRecord::read(path).is_ok_and(|it| it.as_ref() == Some(record));
+        let saved = if is_current { Ok(()) } else { record.write(path) };
+        self.is_unsaved.store(saved.is_err(), Ordering::Release);
+        saved
     }
 
     /// A full disk must stop neither a start nor replication. The old ID must not outlive its data.
@@ -157,7 +178,9 @@ impl DataSetState {
         new.final_snapshot = Some(0);
         if let Err(error) = self.update(|record| *record = new) {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
-            drop(self.path.as_ref().filter(|_| is_other).map(fs::remove_file));
+            let _record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_stale = is_other && self.is_unsaved.load(Ordering::Acquire);
+            drop(self.path.as_ref().filter(|_| is_stale).map(fs::remove_file));
         }
     }
 }

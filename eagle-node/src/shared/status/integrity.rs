@@ -17,6 +17,8 @@ pub(crate) struct NodeIntegrity {
     pub(crate) verification_steps: AtomicU64,
     /// Damage keeps a shard from loading.
     pub(crate) has_failed_to_load: AtomicBool,
+    /// A write or sync of a pool has failed.
+    pub(crate) has_storage_failed: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
     pub(crate) backup_omits_keys: AtomicBool,
     pub(crate) missing_keys: MissingKeys,

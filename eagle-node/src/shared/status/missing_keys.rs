@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::{
         Mutex, MutexGuard, PoisonError,
@@ -16,7 +16,7 @@ use std::{
 
 use eagle_shard::MissingKey;
 
-use crate::config::rewrite::replace_file;
+use crate::file_ops;
 
 pub(crate) const FILE_NAME: &str = "eagle.damaged";
 
@@ -34,9 +34,9 @@ impl MissingKeys {
     /// Reads the file in this directory, if there is one.
     pub(crate) fn open(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join(FILE_NAME);
-        let stored: BTreeSet<MissingKey> = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-            bytes => serde_json::from_slice(&bytes?)?,
+        let stored: BTreeSet<MissingKey> = match file_ops::retry(|| file_ops::read(&path))? {
+            None => BTreeSet::new(),
+            Some(bytes) => serde_json::from_slice(&bytes)?,
         };
         self.add(&stored);
         *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Some((path, stored));
@@ -64,7 +64,7 @@ impl MissingKeys {
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let keys = self.lock().clone();
         if let Some((path, stored)) = file.as_mut().filter(|(_, stored)| *stored != keys) {
-            replace_file(path, &serde_json::to_vec(&keys)?)?;
+            file_ops::replace(path, &serde_json::to_vec(&keys)?)?;
             *stored = keys;
         }
         Ok(())

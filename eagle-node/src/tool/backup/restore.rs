@@ -1,8 +1,7 @@
 //! `eagle-node backup restore`: restores the chosen groups into folders or a live server.
 
 use std::{
-    fs::{self, File},
-    io,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -24,6 +23,7 @@ use crate::{
         restore::{GroupRestore, RestoreSummary, STAGING_PREFIX, plan_deployment, restore},
     },
     cluster::restored,
+    file_ops,
     log::pluralize,
     topology::GroupId,
 };
@@ -55,7 +55,7 @@ impl RestoreArgs {
         catalog.selected = self.timeline;
         let plan = self.plan(reader, catalog, group, terminal)?;
         let restore_part = |part: &GroupRestore, dir: &Path| {
-            restore(reader, catalog, part, dir)
+            restore(reader, catalog, part, dir, None)
                 .inspect(|summary| report(summary, part.target, catalog, terminal))
         };
         let Some(dir) = &self.dir else {
@@ -69,8 +69,9 @@ impl RestoreArgs {
             return Ok(());
         };
         fs::create_dir_all(dir)?;
+        let entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
         // The root of a new volume has this folder.
-        if fs::read_dir(dir)?.flatten().any(|entry| entry.file_name() != "lost+found") {
+        if entries.iter().any(|entry| entry.file_name() != "lost+found") {
             return Err(io::Error::other(format!("'{}' is not empty", dir.display())).into());
         }
         if let [part] = &plan[..] {
@@ -93,12 +94,12 @@ impl RestoreArgs {
         for (node, folder) in folders.iter_mut().filter(|(node, _)| node.users != newest) {
             node.users.clone_from(&newest);
             let json = serde_json::to_vec(node).expect("plain data");
-            crate::config::rewrite::replace_file(&folder.path().join(restored::FILE_NAME), &json)?;
+            file_ops::replace(&folder.path().join(restored::FILE_NAME), &json)?;
         }
         for (number, (_, folder)) in folders.iter().enumerate() {
             fs::rename(folder, dir.join(number.to_string()))?;
         }
-        File::open(dir)?.sync_all()?;
+        file_ops::sync_dir(dir)?;
         for (number, slots) in folders.iter().flat_map(|(node, _)| &node.slots).enumerate() {
             terminal.print(&format!("{}/{number} has the slots {}", dir.display(), slots.owned))?;
         }

@@ -60,7 +60,7 @@ fn check_directory(config: &Config, entered: io::Result<()>) -> Option<DoctorFin
 
 fn check_log_file(path: &Path) -> DoctorFinding {
     let (directory, shown) = (path.parent().unwrap_or(Path::new("/")), path.display());
-    let can_write = if path.exists() {
+    let can_write = if !matches!(path.try_exists(), Ok(false)) {
         OpenOptions::new().append(true).open(path).is_ok()
     } else {
         is_writable(directory)
@@ -169,7 +169,8 @@ fn unix(path: &str) -> Option<DoctorFinding> {
         .filter(|directory| !directory.as_os_str().is_empty() && !is_writable(directory))?;
     let found = format!("no socket can be made in '{}'", directory.display());
     // systemd creates it when the service starts, and removes it when it stops.
-    let is_made_at_start = directory.starts_with("/run") && !directory.exists();
+    let is_made_at_start =
+        directory.starts_with("/run") && matches!(directory.try_exists(), Ok(false));
     Some(if is_made_at_start {
         DoctorFinding::advice(
             CHECK,

@@ -16,6 +16,7 @@ use super::DoctorFinding;
 use crate::{
     config::{Config, PoolMode},
     datadir::{pool_dirs, pools, search_indexes, shutdown_counts::ShutdownCounts},
+    file_ops,
     os::{cpus::CpuPlacement, device::BlockDevice, start_error::StartError},
     server::preflight::is_writable,
 };
@@ -40,8 +41,9 @@ pub(super) fn check_directories(
     shards: u16,
 ) -> Vec<DoctorFinding> {
     let dir = Path::new(&config.dir);
-    if !dir.is_dir() {
-        let error = io::Error::from(io::ErrorKind::NotFound);
+    let is_dir = file_ops::is_dir(dir);
+    if !matches!(is_dir, Ok(true)) {
+        let error = is_dir.err().unwrap_or_else(|| io::ErrorKind::NotFound.into());
         return vec![DoctorFinding::from_start_error(
             CHECK,
             &StartError::NoDirectory { dir: dir.to_owned(), error },
@@ -55,7 +57,9 @@ pub(super) fn check_directories(
         findings.extend(check_numa_distance(&dirs, cpus, shards));
     }
     let counts = ShutdownCounts::read(dir, &pools::all_dirs(config).unwrap_or_default());
-    findings.extend(counts.unsafe_shutdown().map(|found| {
+    findings
+        .extend(counts.as_ref().err().map(|error| DoctorFinding::from_start_error(CHECK, error)));
+    findings.extend(counts.ok().and_then(|counts| counts.unsafe_shutdown()).map(|found| {
         DoctorFinding::advice(CHECK, found, "run `eagle-node check`, and `ndctl list -DH`")
     }));
     findings
@@ -75,7 +79,7 @@ pub(super) fn pmem_capacity(config: &Config) -> Option<u64> {
 
 fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
     let shown = directory.display();
-    if !directory.is_dir() {
+    if matches!(file_ops::is_dir(directory), Ok(false)) {
         let error = io::Error::from(io::ErrorKind::NotFound);
         return DoctorFinding::failure(
             CHECK,

@@ -17,7 +17,7 @@ struct Layers {
 const NODE_LAYERS: Layers = Layers {
     dir: "eagle-node/src/",
     levels: &[
-        &["origin", "spares"],
+        &["origin", "spares", "file_ops"],
         &["scheduling"],
         &["os::allocator::block_cache"],
         &["script"],

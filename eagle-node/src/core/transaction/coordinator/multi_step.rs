@@ -28,6 +28,7 @@ use eagle_shard::{
 use super::{
     TransactionStage, TransactionState, TransactionWork,
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
+    flush::FlushStep,
     linked::{self, LinkLocks},
 };
 use crate::{
@@ -36,9 +37,7 @@ use crate::{
         blocked::table::WakeOn,
         connection::{Session, command_memory::fetches_values},
         dispatch::context::DispatchFlow,
-        jobs::{BackgroundJob, JobTask},
         locks::LockedKeys,
-        rpc::merge::encode_error,
         transaction::{
             fan_out::{FanOut, FanOutFailure, FanOutKind},
             key_analysis::KeyScope,
@@ -72,8 +71,8 @@ pub(crate) struct MultiStepCommand {
     pub(super) fetch_waits_since_us: Option<u64>,
     /// Allows it to fetch its values although other commands have used up the memory for that.
     pub(super) fetch_overdraft: Option<MemoryReservation>,
-    /// It is a flush, after which the definitions of the search indexes are persisted.
-    pub(super) stores_index_definitions: bool,
+    /// Set for a flush that has yet to persist the definitions of the search indexes.
+    pub(super) flush: Option<FlushStep>,
     pub(super) links: LinkLocks,
     /// One for each of its shards, once it has turned out to be a sliced write.
     pub(super) sliced_writes: Vec<SlicedWriteGuard>,
@@ -242,7 +241,7 @@ impl Core {
             let reply = state.locks.error_reply.take().unwrap_or_default();
             return self.commit_multi_step(index, state, reply, now);
         }
-        multi_step.stores_index_definitions = self.flushes_stored_definitions(&meta);
+        multi_step.flush = self.begin_flush(&meta, state.is_nested);
         let args = std::mem::take(&mut self.ongoing.fan_outs[index as usize].args);
         let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
         let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
@@ -400,22 +399,8 @@ impl Core {
             }
         }
         multi_step.reply = reply;
-        if multi_step.stores_index_definitions {
-            // Jobs are submitted at the end of the turn, when the flushed definitions are
-            // published.
-            self.ongoing
-                .jobs
-                .push(BackgroundJob { fan_out: index, task: JobTask::StoreIndexDefinitions });
-            return self.ongoing.fan_outs.store_transaction(index, state);
-        }
-        self.commit_transaction(index, state, now);
-    }
-
-    /// Commits a flush once the index definitions have been persisted.
-    pub(crate) fn commit_flush(&mut self, index: u32, stored: Result<i64, String>, now: TurnTime) {
-        let mut state = self.ongoing.fan_outs.take_transaction(index);
-        if let Err(line) = stored {
-            state.work.multi_step().reply = encode_error(line);
+        if multi_step.flush.is_some() {
+            return self.continue_flush(index, state, now);
         }
         self.commit_transaction(index, state, now);
     }
