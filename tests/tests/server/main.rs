@@ -25,6 +25,7 @@ mod damage;
 mod data_folder;
 mod deployment;
 mod discovery;
+mod failing_calls;
 mod failover;
 mod failover_group;
 mod faults;

@@ -9,6 +9,7 @@
 //! `EAGLE_PLANTED` names the active one.
 
 mod errors;
+mod failing_calls;
 mod handover;
 mod holds;
 mod identity;
@@ -54,6 +55,7 @@ const EXCLUDED_DIRS: [&str; 3] = [".git", "target", "data"];
 fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
     errors::MUTATIONS
         .iter()
+        .chain(failing_calls::MUTATIONS)
         .chain(handover::MUTATIONS)
         .chain(holds::MUTATIONS)
         .chain(identity::MUTATIONS)

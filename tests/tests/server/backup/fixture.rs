@@ -26,7 +26,7 @@ pub(crate) struct TestStore {
     root: TempDir,
     pub(crate) url: String,
     /// An empty value unsets the variable.
-    pub(super) variables: Vec<(String, String)>,
+    pub(crate) variables: Vec<(String, String)>,
 }
 
 impl TestStore {

@@ -9,4 +9,4 @@ mod healing;
 mod identity;
 mod live;
 mod stored;
-mod transfers;
+pub(crate) mod transfers;

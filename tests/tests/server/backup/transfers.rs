@@ -26,6 +26,11 @@ struct MemoryBucket {
     refusal: RefusalFn,
 }
 
+/// An empty bucket that refuses nothing.
+pub(crate) fn memory_bucket() -> TestStore {
+    MemoryBucket::start(Box::new(|_| None)).0
+}
+
 impl MemoryBucket {
     fn start(refusal: RefusalFn) -> (TestStore, Arc<Mutex<Self>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The feature version before the newest.
-pub(super) fn previous_version() -> FeatureVersion {
+pub(crate) fn previous_version() -> FeatureVersion {
     (FeatureVersion::NEWEST.get() - 1).to_string().parse().expect("a version")
 }
 

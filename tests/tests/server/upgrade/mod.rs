@@ -1,5 +1,5 @@
 //! Tests of upgrades: the feature version, and the way back to the previous release.
 
 mod feature_version;
-mod fixture;
+pub(crate) mod fixture;
 mod rollback;
