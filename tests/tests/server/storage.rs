@@ -257,8 +257,8 @@ fn short_writes_are_done_in_full() {
 #[test]
 fn failed_writes_and_syncs_are_final() {
     // The waiting client is closed. Writes stay rejected after the storage recovers, reads are
-    // served, and INFO shows the error. The process shuts down cleanly, and the next start is
-    // unaffected.
+    // served, and INFO shows the error. The exit code of a stop reports it too, and the next start
+    // is unaffected.
     for fault in ["FAIL-WRITE", "FAIL-SYNC"] {
         let (mut node, mut conn) = file_node(&["--shards", "1", "--sync", "always"]);
         assert_eq!(conn.call(&["SET", "before", "1"]), ok());
@@ -274,7 +274,7 @@ fn failed_writes_and_syncs_are_final() {
         assert!(node.wait_for_log("Input/output error"), "{}", node.log());
         let data_dir = node.dir_handle();
         node.signal("TERM");
-        assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+        assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(1), "{}", node.log());
         let (_node, mut conn) = restart_in(&data_dir, &[]);
         assert_eq!(conn.call(&["GET", "before"]), RespValue::Bulk(b"1".to_vec()), "{fault}");
         assert_eq!(conn.call(&["SET", "key", "w"]), ok());
