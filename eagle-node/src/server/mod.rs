@@ -433,10 +433,10 @@ impl ServerNode {
     }
 
     /// Starts the thread that completes the data after the pools are loaded.
-    fn start_import(
-        &self,
-        import: impl FnOnce(&LoopbackListeners, &SharedState) -> Result<(), StartError> + Send + 'static,
-    ) -> Result<(), StartError> {
+    fn start_import<F>(&self, import: F) -> Result<(), StartError>
+    where
+        F: FnOnce(&LoopbackListeners, &SharedState) -> Result<(), StartError> + Send + 'static,
+    {
         let (loopback, shared, sender) =
             (self.job_context.loopback.clone(), self.handles.shared.clone(), self.sender.clone());
         let work = move || {

@@ -141,13 +141,14 @@ impl TrialNode<'_> {
         wait_until(what, || self.exit_status().is_some() || condition(self));
     }
 
-    /// `None` while it runs. It must not have crashed by itself, except in the log's library,
-    /// which panics at the start if it gets no thread.
+    /// `None` while it runs. It must not have crashed by itself. Only `tracing-appender` and
+    /// glommio may panic, if they get no thread at the start.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("a child")?;
         assert!(
             matches!((status.code(), status.signal()), (Some(0..=2), _) | (_, Some(9)))
-                || self.log().contains("failed to spawn `tracing-appender`"),
+                || self.log().contains("failed to spawn")
+                    && !self.log().contains("Ready to accept"),
             "{status}"
         );
         Some(status)
