@@ -9,8 +9,7 @@
 //! *truncates* the reply: nothing more is appended, and the caller must not send it. Handlers that
 //! visit many elements stop at [`Reply::break_if_truncated`].
 //!
-//! An encoder may have a [`ReplySink`], which sends a long string directly from its source without
-//! copying it.
+//! An encoder with [`ReplyReferences`] need not copy long strings ([`Reply::bulk_shared`]).
 //!
 //! Invariants:
 //! - A reply of n elements is its header ([`Reply::array`] and the like) and exactly n replies
@@ -19,9 +18,12 @@
 //!
 //! The bytes follow the RESP3 specification, and match those that Redis 7.2 sends.
 
-use std::{fmt, iter, ops::ControlFlow};
+use std::{ops::ControlFlow, sync::Arc};
 
-use crate::number::{F64_TEXT_MAX, LongDouble, format_f64_bytes};
+use crate::{
+    number::{F64_TEXT_MAX, LongDouble, format_f64_bytes},
+    pieces::{ReplyReferences, SharedBytes},
+};
 
 /// The protocol version of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -33,23 +35,8 @@ pub enum Protocol {
     Resp3,
 }
 
-/// Writes output directly to the connection in the middle of a reply.
-pub trait ReplySink: fmt::Debug {
-    /// Sends these parts in order, as far as possible without blocking. Returns the number of bytes
-    /// sent.
-    fn send(&mut self, parts: &[&[u8]]) -> usize;
-
-    /// Takes the bytes that were not sent. Everything encoded so far was either sent or is among
-    /// these, so the reply's buffer has nothing left to send.
-    fn queue_unsent(&mut self, rest: Vec<u8>);
-}
-
-/// The minimum length of a string that is sent through a [`ReplySink`]. Copying less is faster than
-/// a system call.
-const SINK_LEN_MIN: usize = 32 << 10;
-/// Pieces that are shorter on average are copied, because a system call with many of them is
-/// slower.
-const PIECE_LEN_MIN: usize = 4096;
+/// The shortest string that [`Reply::bulk_owned`] does not copy.
+const MOVED_LEN_MIN: usize = 32 << 10;
 
 /// Encodes replies into an output buffer.
 #[derive(Debug)]
@@ -62,9 +49,8 @@ pub struct Reply<'a> {
     end: usize,
     /// What each element counts for when a header is checked against that limit, in bytes.
     element_bytes: u8,
-    /// Sends a long string at once, together with the contents of `out`. It is used for at most one
-    /// string, so only a reply that ends with that string may have one.
-    pub sink: Option<&'a mut dyn ReplySink>,
+    /// The shared bytes of this reply, which `out` lacks. `None` if all must be copied.
+    pub references: Option<&'a mut ReplyReferences>,
 }
 
 /// The position of a header whose count is known only later; see [`Reply::defer_header`].
@@ -83,13 +69,13 @@ pub struct ReplyAttempt {
 impl<'a> Reply<'a> {
     /// An encoder that appends to `out`.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol, end: usize::MAX, element_bytes: REPLY_LEN_MIN, sink: None }
+        Self { out, protocol, end: usize::MAX, element_bytes: REPLY_LEN_MIN, references: None }
     }
 
     /// An encoder that appends at most `capacity` bytes to `out`.
     pub fn with_limit(out: &'a mut Vec<u8>, protocol: Protocol, capacity: usize) -> Self {
         let end = out.len().saturating_add(capacity).saturating_add(1);
-        Self { out, protocol, end, element_bytes: REPLY_LEN_MIN, sink: None }
+        Self { out, protocol, end, element_bytes: REPLY_LEN_MIN, references: None }
     }
 
     /// Whether the reply was truncated, and must not be sent.
@@ -122,10 +108,19 @@ impl<'a> Reply<'a> {
     pub fn end_attempt(&mut self, before: ReplyAttempt) -> bool {
         let has_fitted = !self.is_truncated();
         if !has_fitted {
-            self.out.truncate(before.len);
+            self.discard(before.len);
         }
         (self.end, self.element_bytes) = (before.end, REPLY_LEN_MIN);
         has_fitted
+    }
+
+    /// Removes the whole reply, which begins at `start`.
+    #[cold]
+    pub fn discard(&mut self, start: usize) {
+        self.out.truncate(start);
+        if let Some(references) = &mut self.references {
+            **references = ReplyReferences::default();
+        }
     }
 
     /// Whether to continue: breaks once the reply is truncated.
@@ -202,37 +197,40 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// A bulk string of `len` bytes, given in `pieces`. It is sent without copying if there is a
-    /// reply sink.
-    pub fn bulk_pieces<'p>(&mut self, len: usize, pieces: impl Iterator<Item = &'p [u8]> + Clone) {
-        let pieces_max = len / PIECE_LEN_MIN;
-        let is_copied =
-            || len < SINK_LEN_MIN || pieces.clone().take(pieces_max + 1).count() > pieces_max;
-        let sink = if is_copied() { None } else { self.sink.take() };
-        let Some(sink) = sink else {
-            return self
-                .bulk_with(len, |out| pieces.for_each(|piece| out.extend_from_slice(piece)));
-        };
+    /// A bulk string of `len` bytes, given in `runs`. Those for which `share` returns a reference
+    /// are not copied, but count towards the limit.
+    pub fn bulk_shared<'r>(
+        &mut self,
+        len: usize,
+        runs: impl IntoIterator<Item = &'r [u8]>,
+        share: impl Fn(&[u8]) -> Option<Arc<dyn SharedBytes>>,
+    ) {
         if !self.fits(len) {
             return;
         }
         self.header(b'$', len);
-        let end = iter::once(&b"\r\n"[..]);
-        let tail = pieces.chain(end);
-        let mut parts = vec![&self.out[..]];
-        tail.clone().for_each(|part| parts.push(part));
-        let sent = sink.send(&parts);
-        if sent > 0 {
-            return sink.queue_unsent(unsent_bytes(&parts, sent));
+        let mut left = len;
+        for run in runs {
+            if let Some(references) = &mut self.references
+                && let Some(shared) = share(run)
+            {
+                references.push(self.out.len(), shared);
+                self.end -= run.len();
+            } else {
+                // If the first run cannot be shared, the others are likely to be copied too.
+                self.out.reserve(if left == len { len + 2 } else { 0 });
+                self.out.extend_from_slice(run);
+            }
+            left -= run.len();
         }
-        self.out.reserve(len + 2);
-        tail.for_each(|part| self.out.extend_from_slice(part));
+        assert_eq!(left, 0, "a bulk has the length that its header says");
+        self.out.extend_from_slice(b"\r\n");
     }
 
     /// A bulk string. A long one becomes the output buffer if that is empty, to save memory.
     pub fn bulk_owned(&mut self, bytes: Vec<u8>) {
         let len = bytes.len();
-        if len < SINK_LEN_MIN || !self.out.is_empty() || len + HEADER_LEN_MAX >= self.remaining() {
+        if len < MOVED_LEN_MIN || !self.out.is_empty() || len + HEADER_LEN_MAX >= self.remaining() {
             return self.bulk(&bytes);
         }
         *self.out = bytes;
@@ -457,6 +455,7 @@ impl<'a> Reply<'a> {
 
     /// Writes at `position`, and moves what was written since.
     pub fn insert_at(&mut self, position: DeferredHeader, write: impl FnOnce(&mut Self)) {
+        debug_assert!(self.references.as_ref().is_none_or(|it| it.is_empty()), "they do not move");
         let end = self.out.len();
         write(self);
         let len = self.out.len() - end;
@@ -525,18 +524,6 @@ fn push_ends<const P: usize, const N: usize>(out: &mut Vec<u8>, prefix: [u8; P],
     line[end - N..end].copy_from_slice(&last);
     line[end..end + 2].copy_from_slice(b"\r\n");
     out.truncate(start + end + 2);
-}
-
-/// The bytes of `parts` after the first `sent`.
-fn unsent_bytes(parts: &[&[u8]], sent: usize) -> Vec<u8> {
-    let len: usize = parts.iter().map(|part| part.len()).sum();
-    let (mut rest, mut left) = (Vec::with_capacity(len - sent), sent);
-    for part in parts {
-        let from = left.min(part.len());
-        rest.extend_from_slice(&part[from..]);
-        left -= from;
-    }
-    rest
 }
 
 #[cfg(test)]
@@ -677,57 +664,25 @@ mod tests {
         encode_both(|reply| reply.bulk_with(3, |out| out.push(b'x')));
     }
 
-    /// A socket that accepts a limited number of bytes at once.
-    #[derive(Debug)]
-    struct LimitedSocket {
-        capacity: usize,
-        sent: Vec<u8>,
-        rest: Option<Vec<u8>>,
-    }
-
-    impl ReplySink for LimitedSocket {
-        fn send(&mut self, parts: &[&[u8]]) -> usize {
-            let all = parts.concat();
-            self.sent = all[..self.capacity.min(all.len())].to_vec();
-            self.sent.len()
-        }
-
-        fn queue_unsent(&mut self, rest: Vec<u8>) {
-            self.rest = Some(rest);
+    impl SharedBytes for Vec<u8> {
+        fn bytes(&self) -> &[u8] {
+            self
         }
     }
 
     #[test]
-    fn a_sink_sends_a_string_without_copying() {
-        // However much the socket accepts, the client gets the same bytes, including those encoded
-        // earlier. A reply that does not fit sends nothing, and a short string is copied.
-        let string: Vec<u8> = (0..SINK_LEN_MIN).map(|at| at as u8).collect();
-        let whole = [b"+OK\r\n$32768\r\n", &string[..], b"\r\n"].concat();
-        for capacity in [0, 3, 5, 12, 13, 14, 20_000, whole.len() - 1, whole.len(), usize::MAX] {
-            let mut socket = LimitedSocket { capacity, sent: vec![], rest: None };
-            let mut out = b"+OK\r\n".to_vec();
-            let mut reply = Reply::new(&mut out, Protocol::Resp2);
-            reply.sink = Some(&mut socket);
-            reply.bulk_pieces(string.len(), string.chunks(10_000));
-            let tail = socket.rest.as_ref().unwrap_or(&out);
-            assert!([&socket.sent[..], tail].concat() == whole, "room for {capacity}");
-        }
-        let cases = [(string.len() - 1, &string[..], true), (usize::MAX, b"short", false)];
-        for (capacity, string, is_truncated) in cases {
-            let mut socket = LimitedSocket { capacity: usize::MAX, sent: vec![], rest: None };
-            let mut out = Vec::new();
-            let mut reply = Reply::with_limit(&mut out, Protocol::Resp2, capacity);
-            reply.sink = Some(&mut socket);
-            reply.bulk_pieces(string.len(), [string].into_iter());
-            assert_eq!((reply.is_truncated(), out.is_empty()), (is_truncated, is_truncated));
-            assert!(socket.sent.is_empty() && socket.rest.is_none());
-        }
-        let mut socket = LimitedSocket { capacity: usize::MAX, sent: vec![], rest: None };
-        let mut out = b"+OK\r\n".to_vec();
-        let mut reply = Reply::new(&mut out, Protocol::Resp2);
-        reply.sink = Some(&mut socket);
-        reply.bulk_pieces(string.len(), string.chunks(100));
-        assert!(out == whole && socket.sent.is_empty(), "many short pieces are copied");
+    fn shared_runs_are_not_copied_but_count_towards_the_limit() {
+        // Only the runs of three bytes are shared.
+        let share = |run: &[u8]| (run.len() == 3).then(|| Arc::new(run.to_vec()) as _);
+        let (mut out, mut references) = (b"before".to_vec(), ReplyReferences::default());
+        let mut reply = Reply::with_limit(&mut out, Protocol::Resp2, 20);
+        reply.references = Some(&mut references);
+        reply.bulk_shared(8, b"abcdefgh".chunks(3), share);
+        assert_eq!(reply.remaining(), 6);
+        reply.bulk_shared(8, b"abcdefgh".chunks(3), share);
+        assert!(reply.is_truncated());
+        assert_eq!(out, b"before$8\r\ngh\r\n");
+        assert_eq!(crate::pieces::concat(references.into_pieces(&out, 6)), b"$8\r\nabcdefgh\r\n");
     }
 
     #[test]

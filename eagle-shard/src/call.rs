@@ -70,7 +70,8 @@ impl<'a> Call<'a> {
         }
         let Self { spec, args, db, now, first_key_hash, .. } = *self;
         let bytes_max = self.reply.remaining();
-        let reply = Reply::with_limit(self.reply.out, self.reply.protocol, bytes_max);
+        let mut reply = Reply::with_limit(self.reply.out, self.reply.protocol, bytes_max);
+        reply.references = self.reply.references.as_deref_mut();
         let mut call = Call { spec, args, db, now, first_key_hash, sources, reply };
         let result = run(&mut call);
         if call.reply.is_truncated() {

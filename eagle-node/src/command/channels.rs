@@ -118,7 +118,7 @@ fn publish_message(
         let count = if cores.is_empty() {
             0
         } else {
-            core.deliver_message(subscription_kind, &call.args[1], &call.args[2])
+            core.deliver_message(subscription_kind, channel, message, None)
         };
         call.reply.integer(count as i64);
         return Ok(StartOutcome::Replied);

@@ -237,12 +237,6 @@ impl CoreActions {
 
 /// The sockets of a core's connections.
 pub trait SocketIo: Send {
-    /// Sends these parts in order, as far as the socket buffer allows. Returns the bytes accepted:
-    /// 0 if the connection is closed or does not support direct sends.
-    ///
-    /// The core has no other send in flight on the connection.
-    fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize;
-
     /// The number of bytes available to read.
     fn readable_bytes(&self, conn: ConnId) -> usize;
 

@@ -101,6 +101,7 @@ fn needs_ticks(core: &Core, now: TurnTime) -> bool {
     // A failover detects a hung core by its ticks.
     core.config.cluster.has_control_plane()
         || engine.draining
+        || !core.sessions.referring.conns.is_empty()
         || !engine.locks.is_empty()
         || ongoing.parked.has(WakeOn::NextTick)
         || ongoing.pause.mode().is_some()

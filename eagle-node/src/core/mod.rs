@@ -398,27 +398,9 @@ impl Core {
         }
     }
 
-    /// Moves a connection's sendable replies into an empty buffer. Returns false if there are none,
-    /// or if an earlier send is still in flight.
-    pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
-        self.engine.commit_before_output();
-        assert!(self.engine.may_send_output(), "no reply leaves before its commit");
-        let reached = self.engine.gate.watermarks();
-        let spare = &mut self.sessions.spare_buffers;
-        let Some(session) = self.sessions.all.get_mut(conn) else {
-            return false;
-        };
-        // A demotion opens the gates of the replies that it drops.
-        let taken = !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
-            && session.replies.take_sendable(reached, into);
-        if taken {
-            session.activity.bytes_out += into.len() as u64;
-            self.metrics.stats.bytes_out += into.len() as u64;
-            self.metrics.stats.writes += 1;
-        } else if let Some(buffer) = session.replies.reclaim_buffer() {
-            connection::table::recycle_buffer(spare, buffer);
-        }
-        taken
+    /// Enables or disables receiving long strings directly from the sockets.
+    pub fn set_socket_io(&mut self, socket_io: Option<Box<dyn SocketIo>>) {
+        self.socket_io = socket_io;
     }
 
     /// A fingerprint for `CLUSTERSCAN` cursors, which differs between nodes and between restarts.

@@ -6,7 +6,7 @@
 //! have acknowledged.
 
 use eagle_pmem::LogPosition;
-use eagle_resp::{Reply, ReplySink};
+use eagle_resp::{Reply, ReplyReferences};
 use eagle_shard::{
     call::Call,
     command::list::lmove::blocks_for_one_item,
@@ -20,7 +20,7 @@ use crate::{
         ShardEngine,
         durability::commit_gate::DurablePosition,
         replication::journal,
-        request::{RequestContext, RequestMeta},
+        request::{ReplyUse, RequestContext, RequestMeta},
     },
     origin::ClientId,
 };
@@ -79,11 +79,11 @@ impl ShardEngine {
         client: Option<ClientId>,
         context: &RequestContext<'_>,
         out: &mut Vec<u8>,
-        sink: Option<&mut dyn ReplySink>,
+        references: Option<&mut ReplyReferences>,
         run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
     ) -> Result<ExecOutcome, NoReply> {
         let mut call = shard_call(context, out);
-        call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
+        call.reply.references = references.filter(|_| context.meta.reply_use == ReplyUse::Client);
         let reply_start = call.reply.out.len();
         let options = self.exec_options(client, context);
         let lock_holder = client.filter(|_| context.meta.scope.is_locked());
@@ -118,7 +118,7 @@ impl ShardEngine {
             call.reply.null();
         }
         let mut no_reply = call.reply.is_truncated().then_some(NoReply::Truncated);
-        if out.get(reply_start) == Some(&b'-') {
+        if call.reply.out.get(reply_start) == Some(&b'-') {
             let shortage = self.shard.take_shortage().filter(|_| context.meta.spec.writes());
             if self.shard.wants_offload() {
                 no_reply = Some(NoReply::NeedsOffload);
@@ -131,7 +131,7 @@ impl ShardEngine {
             }
         }
         if no_reply.is_some() {
-            out.truncate(reply_start);
+            call.reply.discard(reply_start);
         }
         let durable_position = match self.gate.may_hold_replies() {
             true => self.reply_durable_position(context, transaction.is_some()),

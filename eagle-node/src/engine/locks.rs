@@ -705,6 +705,7 @@ mod tests {
             search: None,
             shipped: None,
             views: None,
+            published: None,
         };
         LockWaiter { from: CoreId(0), request, args: OwnedArgs::default(), keys: keys.into() }
     }

@@ -17,7 +17,7 @@ use crate::{
     engine::durability::commit_gate::DurabilityLevel,
     origin::{ConnId, PeerAddr, TurnTime},
     script::{ScriptFlags, ScriptJob},
-    shared::holds::pin_count::PinGuard,
+    shared::{client_memory::SharedCopy, holds::pin_count::PinGuard},
     table::CommandRow,
 };
 
@@ -452,6 +452,8 @@ pub struct PeerRequest {
     pub shipped: Option<Arc<ShippedTransaction>>,
     /// The views of a long multi-shard command. `#view` adds one, and its last step takes them.
     pub views: Option<Arc<SourceViews>>,
+    /// The long message of a `PUBLISH`, in place of its argument.
+    pub published: Option<Arc<SharedCopy>>,
 }
 
 /// The views that pass from the shards of a command's sources to the one that offloads it.
@@ -541,6 +543,7 @@ impl PeerRequest {
             search: None,
             shipped: None,
             views: None,
+            published: None,
         }
     }
 }

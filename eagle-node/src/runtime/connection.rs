@@ -4,7 +4,7 @@
 //! ```text
 //!   receiving:   Off ──arm──▶ On ──pause or close──▶ Stopping ──last completion──▶ Off
 //!                             └──────last completion (no buffers, end of stream, error, one piece only)──▶ Off
-//!   sending:     idle ──take_output──▶ send buffer in flight ──completions──▶ idle
+//!   sending:     idle ──next_output──▶ send buffer in flight ──completions──▶ idle
 //!   lingering:   set once; nothing more is sent, and input counts down to the close
 //!   closing:     set once; shuts the socket down, so that both operations end; then the slot is free
 //! ```
@@ -98,6 +98,14 @@ impl ClientSocket {
     /// The descriptor, for operations of the ring, the core's queue of asynchronous I/O.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
+    }
+
+    /// The descriptor, the TLS session and the send buffer, for a write that bypasses the ring.
+    pub(super) fn output_parts(
+        &mut self,
+    ) -> (BorrowedFd<'_>, Option<&mut TlsSession>, &mut Vec<u8>) {
+        assert!(!self.sending && self.send_buffer.is_empty(), "earlier output goes first");
+        (self.socket.as_fd(), self.tls.as_deref_mut(), &mut self.send_buffer)
     }
 
     /// Switches to another socket, without TLS. No operation may be in flight.

@@ -30,6 +30,7 @@ mod linger;
 mod moves;
 mod receive;
 mod replicas;
+mod send;
 mod tls_io;
 
 use std::{
@@ -57,7 +58,7 @@ use super::{
     connection::ConnectionTable,
     handles::NodeHandles,
     lending::CoreLender,
-    ring::{ConnTag, Ring, RingCompletion},
+    ring::{Ring, RingCompletion},
     stats_request::StatsReporter,
     storage::PoolIo,
 };
@@ -201,6 +202,8 @@ struct CoreLoop {
     load: LoadMeter,
     /// Something other than a send completion arrived in this turn.
     has_new_work: bool,
+    /// A send has ended without a completion, so nothing else causes the turn that follows it.
+    has_sent_pieces: bool,
     /// The queue to another core was full.
     is_peer_queue_full: bool,
     /// The eventfd read must be armed.
@@ -263,6 +266,7 @@ impl CoreLoop {
             spin_policy: SpinPolicy::default(),
             load: LoadMeter::default(),
             has_new_work: false,
+            has_sent_pieces: false,
             is_peer_queue_full: false,
             must_arm_wakeup: true,
             write_pauses: Default::default(),
@@ -320,7 +324,7 @@ impl CoreLoop {
 
     /// Runs one turn. Returns true if it did any work.
     fn turn(&mut self, completions: usize, mut now: TurnTime) -> bool {
-        let mut worked = self.report_closed(now);
+        let mut worked = mem::take(&mut self.has_sent_pieces) | self.report_closed(now);
         worked |= self.take_job_results(now);
         worked |= self.reap_completions(completions, &mut now);
         worked |= self.advance_handshakes(now);
@@ -496,49 +500,6 @@ impl CoreLoop {
         }
     }
 
-    fn on_send_completion(&mut self, tag: ConnTag, result: Result<usize, i32>, now: TurnTime) {
-        let (conn, connection) = self.connections.by_tag(tag);
-        connection.sending = false;
-        if connection.closing {
-            return self.connections.release_if_finished(conn);
-        }
-        // The client has closed without reading. Its replies are dropped, but the requests up to
-        // the end of its input still run.
-        let result = match result {
-            Err(libc::EPIPE | libc::ECONNRESET) => {
-                Ok(connection.send_buffer.len() - connection.sent_bytes)
-            }
-            _ => result,
-        };
-        match result {
-            Ok(bytes) if bytes > 0 => {
-                connection.sent_bytes += bytes;
-                let is_complete = connection.sent_bytes >= connection.send_buffer.len();
-                let (bytes, buffer) = match &mut connection.tls {
-                    None => (bytes, is_complete.then(|| mem::take(&mut connection.send_buffer))),
-                    Some(tls) if is_complete => {
-                        connection.send_buffer = Vec::new();
-                        connection.sent_bytes = 0;
-                        self.tls_ready_to_send.push(conn);
-                        tls.on_sent()
-                    }
-                    Some(_) => (0, None),
-                };
-                if !is_complete {
-                    self.partial_sends.push(conn);
-                }
-                if let Some(buffer) = buffer {
-                    self.core.recycle_buffer(buffer);
-                }
-                if bytes > 0 {
-                    self.core.step(CoreEvent::Sent { conn, bytes }, now, &mut self.actions);
-                }
-            }
-            Err(libc::EINTR | libc::EAGAIN) => self.partial_sends.push(conn),
-            _ => self.connections.close(conn),
-        }
-    }
-
     /// Advances `now`, because a message may carry requests that were sent during this turn.
     fn take_messages(&mut self, now: &mut TurnTime) -> bool {
         for from in self.mesh.take_senders() {
@@ -622,14 +583,14 @@ impl CoreLoop {
         if self.actions.need_own_thread() {
             self.perform_rare_actions(now);
         }
-        sends.drain(..).for_each(|conn| self.send(conn));
+        sends.drain(..).for_each(|conn| self.send(conn, now));
         self.actions.send = sends;
         for nth in 0..self.partial_sends.len() {
             self.send_slice(self.partial_sends[nth]);
         }
         self.partial_sends.clear();
         for conn in mem::take(&mut self.tls_ready_to_send) {
-            self.send(conn);
+            self.send(conn, now);
         }
         while let Some(conn) = self.actions.move_out.pop() {
             self.move_out(conn, now);
@@ -752,34 +713,6 @@ impl CoreLoop {
             self.is_peer_queue_full = true;
             self.core.requeue_message(to, message);
         }
-    }
-
-    /// Sends the core's released output, unless a send is in flight. In that case the core asks
-    /// again.
-    fn send(&mut self, conn: ConnId) {
-        let Some(connection) = self.connections.get(conn) else {
-            return;
-        };
-        if connection.closing || connection.sending || !connection.send_buffer.is_empty() {
-            return;
-        }
-        connection.sent_bytes = 0;
-        if self.fill_send_buffer(conn) {
-            self.send_slice(conn);
-        }
-    }
-
-    fn send_slice(&mut self, conn: ConnId) {
-        let Some(connection) = self.connections.get(conn) else {
-            return;
-        };
-        if connection.closing {
-            return;
-        }
-        connection.sending = true;
-        // SAFETY: `send_buffer` is not touched while `sending`, and the connection stays in its
-        // slot until the completion.
-        unsafe { self.ring.send(conn, connection.fd(), connection.next_send_chunk()) };
     }
 
     /// Arms the listeners and the eventfd read, where needed.

@@ -1,5 +1,5 @@
-//! The sockets that a core may read and write directly, bypassing its ring (the queue of
-//! asynchronous I/O): see [`crate::core::connection::socket_io`].
+//! The sockets from which a core may receive a long string directly into its log, bypassing its
+//! ring (the queue of asynchronous I/O).
 //!
 //! The core and the runtime share one thread, but each owns its own state. So both hold this table,
 //! and its lock is never contended.
@@ -8,17 +8,11 @@
 //! written by no other thread.
 
 use std::{
-    io::IoSlice,
     os::fd::{AsRawFd, BorrowedFd, RawFd},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use socket2::SockRef;
-
 use crate::{core::event::SocketIo, origin::ConnId};
-
-/// Maximum number of parts in one system call: 4 MB of a string, more than a socket buffer holds.
-const IO_VECTORS_MAX: usize = 66;
 
 /// The sockets, by connection index.
 #[derive(Clone, Debug, Default)]
@@ -66,16 +60,6 @@ impl DirectSockets {
 }
 
 impl SocketIo for DirectSockets {
-    fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize {
-        let slices: Vec<IoSlice<'_>> =
-            parts.iter().take(IO_VECTORS_MAX).map(|part| IoSlice::new(part)).collect();
-        let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-        // If it is full or broken, the core finds out when it sends the rest.
-        self.with_socket(conn, |fd| {
-            SockRef::from(&fd).send_vectored_with_flags(&slices, flags).unwrap_or(0)
-        })
-    }
-
     fn readable_bytes(&self, conn: ConnId) -> usize {
         self.with_socket(conn, |fd| {
             let mut bytes: libc::c_int = 0;

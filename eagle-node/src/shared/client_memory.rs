@@ -6,7 +6,13 @@
 //! core subtracts the client's bytes from the total beforehand, so if two cores see the same
 //! excess, only one evicts for it.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, AtomicU64, Ordering},
+};
+
+use eagle_resp::pieces::SharedBytes;
+use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 
 /// Clients smaller than two to this power are in class 0.
 const CLASS_0_LOG2_BYTES: u32 = 15;
@@ -24,16 +30,53 @@ pub fn size_class_of(bytes: u64) -> u8 {
 #[derive(Debug, Default)]
 pub struct ClientMemory {
     bytes: AtomicU64,
+    /// The copies that several clients share, which no session counts.
+    pub(crate) shared_copies: MemoryCounter,
+    /// The sum of the shared bytes of each session.
+    referred_bytes: AtomicU64,
     /// The number of evictable clients, by class.
     evictable: [AtomicU32; CLASSES],
 }
 
+/// A published message, or a part of a value that has left the log.
+#[derive(Debug)]
+pub struct SharedCopy {
+    bytes: Box<[u8]>,
+    _memory: MemoryReservation,
+}
+
+impl SharedBytes for SharedCopy {
+    fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 impl ClientMemory {
+    /// A copy for the replies of any number of clients. It counts once, until the last drops it.
+    pub(crate) fn share(&self, bytes: &[u8]) -> Arc<SharedCopy> {
+        Arc::new(SharedCopy {
+            bytes: bytes.into(),
+            _memory: self.shared_copies.reserve(bytes.len()),
+        })
+    }
+
     /// Replaces a core's previous total with its current one.
     pub fn replace(&self, before: u64, bytes: u64) {
         if before != bytes {
             self.bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
         }
+    }
+
+    /// The same for the shared bytes of its sessions.
+    pub(crate) fn replace_referred(&self, before: u64, bytes: u64) {
+        if before != bytes {
+            self.referred_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
+    /// What the shared copies count for. No eviction would free a message on its way to a core.
+    fn shared_bytes(&self) -> u64 {
+        self.referred_bytes.load(Ordering::Relaxed).min(self.shared_copies.bytes() as u64)
     }
 
     /// Moves a client to another class. `None` is for clients that are absent or not evictable.
@@ -51,12 +94,12 @@ impl ClientMemory {
 
     /// The memory of all clients.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed) + self.shared_bytes()
     }
 
     /// Whether the clients use `limit` bytes or more.
     pub fn exceeds(&self, limit: u64) -> bool {
-        self.bytes.load(Ordering::Relaxed) >= limit
+        self.bytes() >= limit
     }
 
     /// The highest class with evictable clients.
@@ -69,6 +112,7 @@ impl ClientMemory {
     /// Subtracts a client's bytes from the total if that is at least `limit`. Returns whether the
     /// client must be evicted.
     pub fn claim_eviction(&self, bytes: u64, limit: u64) -> bool {
+        let limit = limit.saturating_sub(self.shared_bytes());
         let less = |sum: u64| (sum >= limit).then(|| sum.saturating_sub(bytes));
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }

@@ -23,6 +23,7 @@ use crate::{
     call::{Call, KeyRef},
     dash::DashCursor,
     error::Error,
+    keyspace::FoundKey,
     offload::{
         ValueWork,
         estimate::{INSERT_NS, READ_NS},
@@ -50,15 +51,22 @@ pub(super) fn open_for_read<'s>(
     key: KeyRef<'_>,
     type_info: &'static CollectionType,
 ) -> Result<Option<CollectionView<'s>>, Error> {
-    match shard.find_for_read(call.db, key, call.now) {
-        Some(found) if Shard::is_expiring_hash(found) => {
-            // With no fields named, this only removes a hash whose fields have all expired.
-            let found = shard.remove_expired_fields(call.db, key, found, std::iter::empty());
-            found.map(|found| shard.entries(type_info, found)).transpose()
-        }
-        Some(found) => shard.entries(type_info, found).map(Some),
-        None => Ok(None),
+    find_for_read(shard, call, key).map(|found| shard.entries(type_info, found)).transpose()
+}
+
+/// The lookup of [`open_for_read`].
+#[inline]
+pub(super) fn find_for_read(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    key: KeyRef<'_>,
+) -> Option<FoundKey> {
+    let found = shard.find_for_read(call.db, key, call.now)?;
+    if !Shard::is_expiring_hash(found) {
+        return Some(found);
     }
+    // With no fields named, this only removes a hash whose fields have all expired.
+    shard.remove_expired_fields(call.db, key, found, std::iter::empty())
 }
 
 /// `HSCAN`, `SSCAN` and `ZSCAN`.

@@ -16,7 +16,7 @@ use super::{
     internal::sources,
 };
 use crate::{
-    call::{Call, DbId, KeyRef, UnixMs},
+    call::{Call, DbId, KeyRef, KeySource, UnixMs},
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
@@ -99,9 +99,13 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     call.reply.array(args.len() - 1);
     let result = for_each_key(shard, db, args, call.first_key_hash, 1, |shard, index, key| {
         // A key of another type counts as missing.
-        match sources::find(shard, call, index, key).string() {
-            Ok(Some(string)) => string.write_bulk(&mut call.reply),
-            Ok(None) | Err(_) => call.reply.null(),
+        let source = sources::find(shard, call, index, key);
+        match (source.string(), source) {
+            (Ok(Some(string)), KeySource::Stored(owner, _)) => {
+                string.write_stored(owner, &mut call.reply)
+            }
+            (Ok(Some(string)), _) => string.write_bulk(&mut call.reply),
+            _ => call.reply.null(),
         }
         // The error only stops the loop: a truncated reply is never sent.
         if call.reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }

@@ -1,8 +1,6 @@
 //! Byte-range commands on strings: `APPEND`, `STRLEN`, `GETRANGE` and `SETRANGE`.
 //!
 //! `StringEncoding` only records what `OBJECT ENCODING` reports.
-//! `CommandTraits::REPLY_IS_STORED_STRING` lets the server send a long reply straight from storage
-//! to the socket.
 
 use super::{STRING_DEFAULTS, args, first_key_at};
 use crate::{
@@ -12,8 +10,8 @@ use crate::{
     offload::ReadPlan,
     shard::Shard,
     spec::{
-        CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
-        KeySpec, TimeClass, ValueReads, WorkBound,
+        CommandFlags, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec, TimeClass,
+        ValueReads, WorkBound,
     },
     tiering::PlannedValue,
     value::StringEncoding,
@@ -60,7 +58,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         since: "2.4.0",
         complexity: "O(N) for N returned bytes",
         summary: "Reads the bytes of a string between two offsets, both inclusive.",
-        traits: CommandTraits::REPLY_IS_STORED_STRING,
         value_reads: ValueReads::Planned(plan_getrange),
         run: CommandRunner::Shard(getrange),
         ..STRING_DEFAULTS
@@ -76,7 +73,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(N) for N returned bytes",
         summary: "An older name for GETRANGE.",
         deprecated: Some(DeprecationInfo { since: "2.0.0", replaced_by: "`GETRANGE`" }),
-        traits: CommandTraits::REPLY_IS_STORED_STRING,
         value_reads: ValueReads::Planned(plan_getrange),
         run: CommandRunner::Shard(substr),
         ..STRING_DEFAULTS
@@ -146,7 +142,7 @@ fn getrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     let string = shard.string(found)?;
     match clamp_range(start, end, string.len()) {
-        Some((start, end)) => string.slice(start, end).write_bulk(&mut call.reply),
+        Some((start, end)) => string.slice(start, end).write_stored(shard, &mut call.reply),
         None => call.reply.bulk(b""),
     }
     Ok(())

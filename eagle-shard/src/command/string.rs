@@ -4,9 +4,8 @@
 //! straight between the record and the request or reply.
 //!
 //! Replicas get the result: a `SET` with an absolute expiry (`ReplEffect::SetStrings`), or
-//! `PEXPIREAT`, `PERSIST` or `DEL` (`ReplEffect::ExpiryOrDelete`). The traits
-//! `REPLY_IS_STORED_STRING` and `STORES_LAST_ARG` let a long value go straight between the socket
-//! and the shard's log.
+//! `PEXPIREAT`, `PERSIST` or `DEL` (`ReplEffect::ExpiryOrDelete`). The trait
+//! `STORES_LAST_ARG` lets a long value go straight from the socket to storage.
 
 use super::{
     STRING_DEFAULTS, access,
@@ -42,7 +41,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         complexity: "O(1)",
         time_class: TimeClass::Constant,
         summary: "Reads a string, or returns null if the key is missing.",
-        traits: CommandTraits::REPLY_IS_STORED_STRING,
         run: CommandRunner::Shard(get),
         ..STRING_DEFAULTS
     },
@@ -188,7 +186,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     match shard.find_for_read(call.db, key, call.now) {
-        Some(found) => shard.string(found)?.write_bulk(&mut call.reply),
+        Some(found) => shard.string(found)?.write_stored(shard, &mut call.reply),
         None => call.reply.null(),
     }
     Ok(())

@@ -20,9 +20,6 @@ bitflags::bitflags! {
         const KEEPS_CACHING = 1 << 4;
         /// Runs locally on keys of a slot that is being imported or migrated (`MIGRATE`).
         const MOVES_KEYS = 1 << 5;
-        /// Changes nothing, and its reply is one string (`GET`). So a long one may be sent straight
-        /// from the shard's log to the socket.
-        const REPLY_IS_STORED_STRING = 1 << 6;
         /// Stores its last required argument under its key, as a string (`SET`). So a long one may
         /// be received straight into the shard's log. Such a command must not run in slices.
         const STORES_LAST_ARG = 1 << 7;

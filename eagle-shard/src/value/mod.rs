@@ -33,6 +33,7 @@ pub(crate) mod order;
 pub(crate) mod packed;
 pub(crate) mod patch;
 pub(crate) mod spare;
+mod stored_reply;
 pub mod stream;
 pub mod string;
 pub(crate) mod tree;

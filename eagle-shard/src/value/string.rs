@@ -571,11 +571,7 @@ pub(crate) fn splice_value(old: Record<'_>, value: &mut [u8], ranges: &[(usize, 
 
 /// Writes a string of several records as a bulk string.
 fn write_chunks(pieces: &ChunkedSlice<'_>, reply: &mut Reply<'_>) {
-    if pieces.is_fragmented() {
-        reply.bulk_with(pieces.len(), |out| pieces.write(out));
-    } else {
-        reply.bulk_pieces(pieces.len(), pieces.iter());
-    }
+    reply.bulk_with(pieces.len(), |out| pieces.write(out));
 }
 
 fn string_encoding_name(record: Record<'_>) -> &'static str {

@@ -3,7 +3,7 @@
 //! Counters only grow, and each has its own range of seven-digit numbers. So such a number anywhere
 //! in the output promises at least that value, whether its reply is complete or not. The pools must
 //! have it after a crash at that moment, and so must the replicas. A node may also crash in the
-//! middle of a turn: at a direct send, or at a commit to persistent memory.
+//! middle of a turn, at a commit to persistent memory.
 
 use std::{
     ops::Range,
@@ -14,11 +14,7 @@ use std::{
     },
 };
 
-use eagle_node::{
-    config::{Config, SyncMode},
-    core::event::SocketIo,
-    origin::ConnId,
-};
+use eagle_node::config::{Config, SyncMode};
 use eagle_pmem::SimulatedPmem;
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -39,31 +35,8 @@ const COUNTER_RANGE: usize = 1_000_000;
 /// How often each counter has been incremented.
 type Increments = [usize; COUNTERS];
 
-/// The payload with which a crash unwinds a turn: the bytes that it has just sent.
-struct MidTurnCrash(Vec<u8>);
-
-/// Crashes the node at the first direct send that shows a counter. The others are not accepted,
-/// and fall back to the reply queue.
-struct CrashingSockets;
-
-impl SocketIo for CrashingSockets {
-    fn send(&self, _: ConnId, parts: &[&[u8]]) -> usize {
-        let mut shown = Increments::default();
-        add_shown(parts[0], &mut shown);
-        if shown != Increments::default() {
-            resume_unwind(Box::new(MidTurnCrash(parts[0].to_vec())));
-        }
-        0
-    }
-
-    fn readable_bytes(&self, _: ConnId) -> usize {
-        0
-    }
-
-    fn receive(&self, _: ConnId, _: &mut [u8]) -> usize {
-        0
-    }
-}
+/// The payload with which a crash unwinds a turn.
+struct MidTurnCrash;
 
 /// Crashes the node after a number of drains on all shards.
 struct CrashingPmem(SimPmem, Arc<AtomicI64>);
@@ -76,7 +49,7 @@ impl SimulatedPmem for CrashingPmem {
     fn drain(&mut self, pool: &[u8]) {
         self.0.drain(pool);
         if self.1.fetch_sub(1, Ordering::Relaxed) == 1 {
-            resume_unwind(Box::new(MidTurnCrash(Vec::new())));
+            resume_unwind(Box::new(MidTurnCrash));
         }
     }
 }
@@ -171,7 +144,6 @@ impl JudgedNode {
             sim.acknowledge_stream();
             sim.connection(at).received == b":70001\r\n:1\r\n+OK\r\n".repeat(COUNTERS)
         }));
-        sim.cores.iter_mut().for_each(|core| core.set_socket_io(Some(Box::new(CrashingSockets))));
         drains.store(rng.i64(1..100), Ordering::Relaxed);
         let (replicated, shown) = (has_replicas.then_some([0; COUNTERS]), [0; COUNTERS]);
         Self { sim, pmems, survives_power_loss: is_synced, replicated, shown }
@@ -227,7 +199,7 @@ impl JudgedNode {
 #[test]
 fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
     // The seed draws the pool, the sync mode, replicas, and the paths between the cores.
-    let (mut checks, mut direct_sends) = (0, 0);
+    let mut checks = 0;
     for seed in seeds(0..120) {
         let rng = &mut Rng::with_seed(seed);
         let mut node = JudgedNode::new(seed, rng);
@@ -249,11 +221,7 @@ fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
                 node.sim.clear_received(at);
             }
             if let Err(payload) = turn {
-                let Some(MidTurnCrash(sent)) = payload.downcast_ref() else {
-                    panic!("EAGLE_SEED={seed}: the node has panicked")
-                };
-                direct_sends += usize::from(!sent.is_empty());
-                add_shown(sent, &mut node.shown);
+                assert!(payload.is::<MidTurnCrash>(), "EAGLE_SEED={seed}: the node has panicked");
                 node.check(rng);
                 break;
             }
@@ -263,5 +231,5 @@ fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
             }
         }
     }
-    assert!(checks > 300 && direct_sends > 0 || !eagle_tests::runs_all_seeds(), "{checks}");
+    assert!(checks > 300 || !eagle_tests::runs_all_seeds(), "{checks}");
 }

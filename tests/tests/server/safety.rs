@@ -248,7 +248,8 @@ fn clients_that_do_not_read_evict_no_keys() {
     conn.run_pipeline((0..30_000).map(|number| format!("SET {number} {value}")));
     expect_ok(&mut conn, &["SET", "large", &"y".repeat(1 << 20)]);
     let before = integer(&conn.call(&["DBSIZE"]));
-    let gets = encode(&[b"GET", b"large"]).repeat(100);
+    // The replies to `GET` would share the value.
+    let gets = encode(&[b"GETEX", b"large"]).repeat(100);
     let clients: Vec<RawClient> = (0..20)
         .map(|_| {
             let mut client = RawClient::connect(node.address());

@@ -469,6 +469,7 @@ mod tests {
             search: None,
             shipped: None,
             views: None,
+            published: None,
         };
         BlockedClient {
             client_core: CoreId(0),

@@ -371,6 +371,7 @@ impl Core {
                     is_unreplicated: false,
                     bytes: bytes.into(),
                     pieces: Vec::new(),
+                    is_after_offload: false,
                 });
             }
             None => self.unblock_waiter(waiter_id, WakeReason::Reply, &[&bytes]),

@@ -11,6 +11,9 @@
 //! usage) that exists on any core ([`crate::shared::client_memory`]), largest first. If it has none
 //! in that class, the core that does evicts them. `CLIENT NO-EVICT` protects a client, but its
 //! memory still counts. The directive means the same as in Redis 7.2.
+//!
+//! Bytes that clients share count once in the total, and not at all while they are in a log. But
+//! they count for the size of each client, because only evicting all of those frees a copy.
 
 use eagle_shard::compact_sort::CompactSort;
 
@@ -46,6 +49,9 @@ pub(crate) struct CoreClientMemory {
     bytes: u64,
     /// The value that this core last published to the shared counter.
     published_bytes: u64,
+    /// The same two for their shared bytes.
+    shared_bytes: u64,
+    published_shared_bytes: u64,
     /// Evicted connections that the runtime has yet to close.
     evicted: Vec<ConnId>,
 }
@@ -66,8 +72,10 @@ impl CoreClientMemory {
         let is_counted =
             session.close_state != CloseState::Closed && !session.options.source.is_replayed();
         let bytes = if is_counted { session.memory() as u64 } else { 0 };
-        let class = (is_counted && !session.options.no_evict).then(|| size_class_of(bytes));
-        self.replace(session, SessionUsage { bytes, class }, client_memory);
+        let shared_bytes = if is_counted { session.shared_reply_bytes() as u64 } else { 0 };
+        let class =
+            (is_counted && !session.options.no_evict).then(|| size_class_of(bytes + shared_bytes));
+        self.replace(session, SessionUsage { bytes, shared_bytes, class }, client_memory);
     }
 
     /// Removes a closing session from the accounting.
@@ -81,13 +89,16 @@ impl CoreClientMemory {
         usage: SessionUsage,
         client_memory: &ClientMemory,
     ) {
-        client_memory.move_class(session.accounting.memory_usage.class, usage.class);
-        self.bytes = self.bytes - session.accounting.memory_usage.bytes + usage.bytes;
-        session.accounting.memory_usage = usage;
+        let before = std::mem::replace(&mut session.accounting.memory_usage, usage);
+        client_memory.move_class(before.class, usage.class);
+        self.bytes = self.bytes - before.bytes + usage.bytes;
+        self.shared_bytes = self.shared_bytes - before.shared_bytes + usage.shared_bytes;
     }
 
     fn publish(&mut self, client_memory: &ClientMemory) {
         client_memory.replace(std::mem::replace(&mut self.published_bytes, self.bytes), self.bytes);
+        let before = std::mem::replace(&mut self.published_shared_bytes, self.shared_bytes);
+        client_memory.replace_referred(before, self.shared_bytes);
     }
 }
 
@@ -147,10 +158,9 @@ impl Core {
     fn evict_largest_clients(&mut self) {
         let (local, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
         let limit = local.limit;
-        if limit == 0
-            || local.bytes.abs_diff(local.published_bytes) <= limit / PUBLISH_DIVISOR
-                && !shared.exceeds(limit)
-        {
+        let unpublished = local.bytes.abs_diff(local.published_bytes)
+            + local.shared_bytes.abs_diff(local.published_shared_bytes);
+        if limit == 0 || unpublished <= limit / PUBLISH_DIVISOR && !shared.exceeds(limit) {
             return;
         }
         local.publish(shared);
@@ -178,7 +188,9 @@ impl Core {
             .filter(|session| session.accounting.memory_usage.class >= Some(class))
             .collect();
         largest.compact_sort_by_key(|session| {
-            std::cmp::Reverse(session.accounting.memory_usage.bytes)
+            std::cmp::Reverse(
+                session.accounting.memory_usage.bytes + session.shared_reply_bytes() as u64,
+            )
         });
         let has_any = !largest.is_empty();
         for session in largest {
@@ -188,12 +200,14 @@ impl Core {
             }
             local.published_bytes -= bytes;
             local.remove(session, shared);
+            local.publish(shared);
+            let bytes = bytes + session.shared_reply_bytes() as u64;
+            session.client_replies().discard();
             if std::mem::replace(&mut session.close_state, CloseState::Closed) == CloseState::Closed
             {
                 // It was closed for another reason since it was counted.
                 continue;
             }
-            session.client_replies().discard();
             session.stop_script_without_writes("ERR the client was evicted");
             local.evicted.push(session.conn);
             self.metrics.stats.evicted_clients += 1;
@@ -207,9 +221,10 @@ impl Core {
     }
 
     /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
-    /// first core also adds the running commands and cursors of all cores.
+    /// first core also adds the running commands, cursors and shared copies of all cores.
     pub fn clients_bytes(&self) -> u64 {
-        let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
+        let copies = self.shared.client_memory.shared_copies.bytes();
+        let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() + copies } else { 0 };
         self.metrics.session_bytes + (self.ongoing.tracking.bytes() + commands) as u64
     }
 

@@ -277,6 +277,9 @@ impl Core {
         if self.ongoing.memory_retry_us.take_if(|due_us| *due_us <= now.mono_us).is_some() {
             self.ongoing.offloads.may_start = true;
             self.wake_parked(WakeOn::Retry, now);
+            if self.sessions.referring.is_recall_unfinished {
+                super::recall::copy_recalled(self, now);
+            }
         }
         if self.ongoing.offloads.may_start {
             self.start_offloads(now);

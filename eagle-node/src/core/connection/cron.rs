@@ -75,6 +75,9 @@ impl Core {
             self.sessions.client_memory.account(session, &self.shared.client_memory);
             self.sessions.scheduler.classify_session(session);
             session.turn = TurnUsage::default();
+            if session.shared_reply_bytes() > 0 {
+                self.sessions.referring.conns.insert(conn);
+            }
             if session.close_state == CloseState::Closed {
                 continue;
             }
@@ -121,8 +124,6 @@ impl Core {
         // The loop executes no commands, so it cannot have marked further sessions.
         self.sessions.to_flush = marked;
         drop_ended_lingers(&mut self.sessions);
-        // A client that cannot finish sending its pipeline may never start reading.
-        actions.pause_reading.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
     }
 
@@ -157,7 +158,7 @@ impl Core {
         crate::core::notify::tracking::sweep_closed_clients(self);
         self.detect_busy_scripts(now);
         self.drop_served_waiters();
-        self.sessions.expire_socket_waits(now);
+        super::recall::copy_recalled(self, now);
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
         self.engine.publish_scrub_progress();

@@ -4,7 +4,7 @@
 //! A session that is *marked for flush* has its replies sent and its limits checked at the end of
 //! the event loop iteration.
 
-use super::{Session, StopReason, client_limit};
+use super::{Session, client_limit};
 use crate::{
     core::{
         Core,
@@ -21,9 +21,6 @@ impl SessionTable {
         if let Some(session) = self.get_mut(conn) {
             session.client_replies().mark_sent(bytes);
             session.activity.active_us = now.mono_us;
-            if session.stop_reason == StopReason::SocketFull && session.replies.is_idle() {
-                self.end_socket_wait(conn);
-            }
             self.mark_for_flush(conn);
         }
     }

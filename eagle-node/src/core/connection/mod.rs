@@ -18,10 +18,11 @@ pub(crate) mod idle;
 pub(crate) mod input;
 pub(crate) mod kill;
 mod lifecycle;
+pub(crate) mod output;
 pub(crate) mod output_limit;
 pub(crate) mod random_fields;
+pub(crate) mod recall;
 pub mod replies;
-pub mod socket_io;
 pub mod state;
 pub(crate) mod table;
 
@@ -77,8 +78,6 @@ pub enum StopReason {
     Paused,
     /// The current snapshot has to end first.
     AwaitsSnapshot,
-    /// The socket buffer is full after sending a long string ([`socket_io`]).
-    SocketFull,
     /// It is about to move to another core ([`crate::core::moves`]).
     Leaving,
     /// It has moved here, and waits until this core has the scripts of its previous one.
@@ -511,10 +510,18 @@ impl Session {
         self.replies.unsent_bytes()
     }
 
+    /// Bytes of its replies that are shared, and so are not part of [`Self::memory`].
+    #[inline]
+    pub(crate) fn shared_reply_bytes(&self) -> usize {
+        self.script.as_ref().map_or(&self.replies, |script| &script.client_replies).shared_bytes()
+    }
+
     /// All memory attributed to it, in bytes (`tot-mem`).
     #[must_use]
     pub fn total_memory(&self) -> usize {
-        self.memory() + self.search_memory.as_ref().map_or(0, MemoryCounter::bytes)
+        self.memory()
+            + self.shared_reply_bytes()
+            + self.search_memory.as_ref().map_or(0, MemoryCounter::bytes)
     }
 
     /// Memory of the commands that it has queued since `MULTI`, in bytes (`multi-mem`).

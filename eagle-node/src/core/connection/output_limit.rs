@@ -57,10 +57,12 @@ impl ReplyLimit {
         self.bytes[reply_use as usize]
     }
 
-    /// The maximum size of a session's next reply.
+    /// The maximum size of a session's next reply. Earlier shared bytes take no memory, so they
+    /// count only for `client-output-buffer-limit`, at the end of the turn.
     #[inline]
     pub(crate) fn remaining_for(&self, session: &Session, reply_use: ReplyUse) -> usize {
-        self.bytes(reply_use).saturating_sub(session.unsent_bytes())
+        self.bytes(reply_use)
+            .saturating_sub(session.unsent_bytes() - session.replies.shared_bytes())
     }
 
     /// Disconnects a client whose reply was truncated.

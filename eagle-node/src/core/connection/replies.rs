@@ -18,17 +18,21 @@
 //! A transaction writes its reply in parts, and learns only at its end what that waits for
 //! (`parts`).
 //!
-//! Many large replies are not collected in one buffer, which would be reallocated as it grows. A
-//! full buffer is moved to `full` and sent first.
+//! Long values are not copied to `out`, and a full `out` is not grown. Both become *pieces*, which
+//! are sent before it (`pieces`). Offsets count the *ready* bytes: those pieces, and then `out`.
 //!
 //! Invariants: `slots` is empty, or its first is waiting. `parked` is empty when `slots` is.
 //! Otherwise it has at most twice the bytes of the parked replies, plus a small constant.
 
 mod parts;
+mod pieces;
 
 use std::collections::VecDeque;
 
-use self::parts::OpenReply;
+use eagle_resp::ReplyReferences;
+
+pub use self::pieces::{PieceWriter, WriteProgress};
+use self::{parts::OpenReply, pieces::QueuedPieces};
 use crate::{
     core::metrics::{errors::ReplyOrigin, stats::CoreStats},
     engine::durability::commit_gate::{DurablePosition, DurableWatermarks},
@@ -62,7 +66,7 @@ pub enum MuteMode {
 enum ReplySlot {
     /// Another core or a multi-core command (a fan-out) will fill it. A muted slot stays empty.
     Pending { is_muted: bool, has_effect: bool, writes: bool, origin: ReplyOrigin },
-    /// Its reply is in `parked` and waits for this position.
+    /// Its reply is in `parked` or in pieces, and waits for this position.
     Ready { start: usize, end: usize, gate: Option<DurablePosition>, is_push: bool },
 }
 
@@ -74,7 +78,7 @@ impl ReplySlot {
 
 #[derive(Debug)]
 struct ReplyGate {
-    /// The offset of the first gated byte in `out`.
+    /// The offset of the first gated byte among the ready bytes.
     from: usize,
     /// The position that must be durable first.
     durable_position: DurablePosition,
@@ -83,15 +87,15 @@ struct ReplyGate {
 /// The outgoing replies of one connection.
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
-    /// Full buffers, which are sent before `out` and need no further commit, and their total size.
-    full_buffers: VecDeque<Vec<u8>>,
-    full_bytes: usize,
+    pieces: Option<Box<QueuedPieces>>,
+    /// The unsent bytes of all pieces, and of those that precede `out`.
+    piece_bytes: usize,
+    ready_piece_bytes: usize,
     out: Vec<u8>,
     gates: VecDeque<ReplyGate>,
     slots: VecDeque<ReplySlot>,
-    /// The reply that is being written in parts, and the push messages that wait for its end.
+    /// The reply that is being written in parts.
     open_reply: Option<OpenReply>,
-    deferred_pushes: Vec<u8>,
     parked: Vec<u8>,
     /// Bytes of `parked` that no slot uses any more.
     parked_garbage: usize,
@@ -121,13 +125,28 @@ impl ReplyQueue {
     /// durable position that the reply waits for.
     #[inline]
     pub fn write_ready(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<DurablePosition>) {
+        self.write_referring(|out, _| write(out));
+    }
+
+    /// The same for a reply that may refer to shared bytes.
+    #[inline]
+    pub(crate) fn write_referring(
+        &mut self,
+        write: impl FnOnce(&mut Vec<u8>, &mut ReplyReferences) -> Option<DurablePosition>,
+    ) {
         if self.out.len() > 2 * RETAINED_BYTES_MAX && self.slots.is_empty() {
             self.grow_or_rotate();
         }
         let (is_muted, is_next) = (self.is_muted(), self.slots.is_empty());
         let buffer = if is_next && !is_muted { &mut self.out } else { &mut self.parked };
-        let start = buffer.len();
-        let gate = write(buffer);
+        let (start, mut references) = (buffer.len(), ReplyReferences::default());
+        let gate = write(buffer, &mut references);
+        if !references.is_empty() {
+            let pieces = references.into_pieces(buffer, start);
+            buffer.truncate(start);
+            buffer.shrink_to(RETAINED_BYTES_MAX.max(2 * start));
+            return self.write_pieces(pieces, gate);
+        }
         self.has_error[0] |=
             record_error(&mut self.errors, self.origin, &buffer[start.min(buffer.len())..]);
         if is_muted {
@@ -141,7 +160,7 @@ impl ReplyQueue {
                 self.park(start, gate, false);
             }
         } else if is_next {
-            self.add_gate(start, gate);
+            self.add_gate(self.ready_piece_bytes + start, gate);
         } else {
             self.park(start, gate, false);
         }
@@ -153,7 +172,7 @@ impl ReplyQueue {
         self.slots.push_back(ReplySlot::Ready { start, end: self.parked.len(), gate, is_push });
     }
 
-    /// Whether no byte of `out` waits for a commit, or for the end of its transaction.
+    /// Whether no ready byte waits for a commit, or for the end of its transaction.
     #[inline]
     fn is_ungated(&self) -> bool {
         self.gates.is_empty() && self.withheld_from().is_none()
@@ -187,9 +206,8 @@ impl ReplyQueue {
     /// Grows or rotates `out` once it holds many bytes.
     #[cold]
     fn grow_or_rotate(&mut self) {
-        if self.out.len() >= FULL_BYTES && self.is_ungated() {
-            self.full_bytes += self.out.len();
-            self.full_buffers.push_back(std::mem::take(&mut self.out));
+        if self.out.len() >= FULL_BYTES {
+            self.rotate_out();
         } else if self.out.capacity() < FULL_BYTES {
             self.out.reserve(FULL_BYTES + RETAINED_BYTES_MAX - self.out.len());
         }
@@ -212,7 +230,7 @@ impl ReplyQueue {
     /// The bytes of the replies that precede all pending ones, and are not being sent.
     #[inline]
     pub(crate) fn ready_bytes(&self) -> usize {
-        self.full_bytes + self.out.len()
+        self.ready_piece_bytes + self.out.len()
     }
 
     /// Reserves a slot that belongs to no request, and takes no reply.
@@ -251,6 +269,7 @@ impl ReplyQueue {
                 self.parked_garbage += *end - *start;
                 self.pending_count += 1;
                 *slot = ReplySlot::pending(false, ReplyOrigin::Counted);
+                self.remove_parked_pieces(request);
                 false
             }
         }
@@ -273,8 +292,9 @@ impl ReplyQueue {
     /// Frees the unsent replies of a closed connection, and suppresses all later ones. Its
     /// transaction may still run for a long time.
     pub(crate) fn discard(&mut self) {
-        (self.full_buffers, self.out, self.parked, self.deferred_pushes) = Default::default();
-        (self.full_bytes, self.parked_garbage, self.mute) = (0, 0, MuteMode::All);
+        (self.pieces, self.piece_bytes, self.ready_piece_bytes) = (None, 0, 0);
+        (self.out, self.parked, self.parked_garbage) = Default::default();
+        self.mute = MuteMode::All;
         self.gates.clear();
         self.open_reply = None;
         for slot in &mut self.slots {
@@ -345,6 +365,7 @@ impl ReplyQueue {
         while let Some(&ReplySlot::Ready { start, end, gate, .. }) = self.slots.front() {
             self.gate_at_end(gate);
             self.out.extend_from_slice(&self.parked[start..end]);
+            self.unpark_pieces(self.first_request);
             self.parked_garbage += end - start;
             self.advance();
         }
@@ -357,28 +378,6 @@ impl ReplyQueue {
         {
             self.compact_parked();
         }
-    }
-
-    /// Like [`Self::fill_slot`], for a reply in pieces. They are not copied if no earlier reply is
-    /// pending or gated.
-    pub(crate) fn fill_pieces(&mut self, request: u32, pieces: Vec<Vec<u8>>) {
-        let is_next = request == self.first_request && self.is_ungated();
-        let is_unmuted =
-            matches!(self.slots.front(), Some(ReplySlot::Pending { is_muted: false, .. }));
-        if let [only] = &pieces[..]
-            && (only.len() <= RETAINED_BYTES_MAX || !is_next || !is_unmuted)
-        {
-            return self.fill_slot(request, only, None);
-        } else if !is_next || !is_unmuted {
-            return self.fill_slot(request, &pieces.concat(), None);
-        }
-        if !self.out.is_empty() {
-            self.full_bytes += self.out.len();
-            self.full_buffers.push_back(std::mem::take(&mut self.out));
-        }
-        self.full_bytes += pieces.iter().map(Vec::len).sum::<usize>();
-        self.full_buffers.extend(pieces);
-        self.fill_slot(request, &[], None);
     }
 
     /// Compacts the parked replies. A client that never stops sending may always have a pending
@@ -402,7 +401,7 @@ impl ReplyQueue {
     }
 
     fn gate_at_end(&mut self, gate: Option<DurablePosition>) {
-        self.add_gate(self.out.len(), gate);
+        self.add_gate(self.ready_bytes(), gate);
     }
 
     #[inline(always)]
@@ -426,26 +425,21 @@ impl ReplyQueue {
         }
     }
 
-    /// How many bytes of `out` may be sent.
+    /// How many ready bytes may be sent.
     #[inline]
     fn sendable_len(&self, watermarks: DurableWatermarks) -> usize {
         let closed = self.gates.iter().find(|gate| !watermarks.covers(gate.durable_position));
-        let end = self.withheld_from().unwrap_or(self.out.len());
+        let end = self.withheld_from().unwrap_or(self.ready_bytes());
         closed.map_or(end, |gate| gate.from.min(end))
     }
 
     /// Moves the sendable bytes into `into`, which must be empty. Returns false if there are none,
-    /// or a send is in flight. Call [`Self::mark_sent`] as the kernel accepts the bytes.
+    /// they are in pieces, or a send is in flight. Call [`Self::mark_sent`] as the kernel accepts
+    /// the bytes.
     pub fn take_sendable(&mut self, watermarks: DurableWatermarks, into: &mut Vec<u8>) -> bool {
         debug_assert!(into.is_empty());
-        if self.in_flight_bytes > 0 {
+        if self.in_flight_bytes > 0 || self.has_ready_pieces() {
             return false;
-        }
-        if let Some(full) = self.full_buffers.pop_front() {
-            self.full_bytes -= full.len();
-            self.in_flight_bytes = full.len();
-            *into = full;
-            return true;
         }
         self.open_gates(watermarks);
         let len = self.sendable_len(watermarks);
@@ -455,7 +449,7 @@ impl ReplyQueue {
             into.extend_from_slice(&self.out[..len]);
             self.out.drain(..len);
         }
-        self.shift_offsets(|from| from.checked_sub(len).expect("no gated byte is sent"));
+        self.shift_offsets(len);
         self.in_flight_bytes = into.len();
         self.in_flight_bytes > 0
     }
@@ -464,35 +458,9 @@ impl ReplyQueue {
     pub(crate) fn take_all(&mut self) -> (Vec<u8>, Option<DurablePosition>) {
         let durable_position =
             self.gates.drain(..).map(|gate| gate.durable_position).reduce(DurablePosition::and);
-        self.full_bytes = 0;
-        let out = std::mem::take(&mut self.out);
-        if self.full_buffers.is_empty() {
-            return (out, durable_position);
-        }
-        let mut all: Vec<u8> = self.full_buffers.drain(..).flatten().collect();
-        all.extend_from_slice(&out);
-        (all, durable_position)
-    }
-
-    /// Whether all ready replies, and one more after them, can be sent immediately.
-    #[inline]
-    pub(crate) fn can_send_directly(&self) -> bool {
-        self.in_flight_bytes == 0
-            && self.out.len() <= RETAINED_BYTES_MAX
-            && self.is_ungated()
-            && self.slots.is_empty()
-            && self.full_buffers.is_empty()
-            && self.mute == MuteMode::Unmuted
-    }
-
-    /// Records that all ready replies were sent directly, except for `rest`.
-    pub(crate) fn finish_direct_send(&mut self, rest: Vec<u8>) {
-        let is_next = self.slots.is_empty() && self.full_buffers.is_empty();
-        assert!(is_next && self.is_ungated(), "no gated byte is sent");
-        if rest.is_empty() {
-            self.out.clear();
-        } else {
-            self.out = rest;
+        match self.has_ready_pieces() {
+            true => (eagle_resp::pieces::concat(self.take_ready_pieces()), durable_position),
+            false => (std::mem::take(&mut self.out), durable_position),
         }
     }
 
@@ -506,8 +474,7 @@ impl ReplyQueue {
     /// Whether something may be sent now.
     #[must_use]
     pub fn is_sendable(&self, watermarks: DurableWatermarks) -> bool {
-        self.in_flight_bytes == 0
-            && (!self.full_buffers.is_empty() || self.sendable_len(watermarks) > 0)
+        self.in_flight_bytes == 0 && self.sendable_len(watermarks) > 0
     }
 
     /// Whether replies wait for a commit, in `out` or parked.
@@ -524,17 +491,19 @@ impl ReplyQueue {
     /// Bytes not yet taken by the kernel, including replies that wait or are parked.
     #[must_use]
     pub fn unsent_bytes(&self) -> usize {
-        self.full_bytes + self.out.len() + self.parked.len() - self.parked_garbage
+        self.piece_bytes + self.out.len() + self.parked.len() - self.parked_garbage
             + self.in_flight_bytes
-            + self.deferred_pushes.len()
     }
 
-    /// Memory of the buffers in bytes.
+    /// Memory of the buffers in bytes, without shared bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         let send_buffer = self.in_flight_bytes + self.accepted_bytes;
-        let waiting = self.parked.capacity() + self.deferred_pushes.capacity();
-        self.full_bytes + self.out.capacity() + waiting + send_buffer
+        let pieces = self
+            .pieces
+            .as_ref()
+            .map_or(0, |queued| self.piece_bytes - self.shared_bytes() + queued.overhead());
+        pieces + self.out.capacity() + self.parked.capacity() + send_buffer
     }
 
     /// Whether there are no pending or unsent replies, and no gates. Those refer to this core's

@@ -210,5 +210,6 @@ pub(crate) struct HoldWaits {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SessionUsage {
     pub(super) bytes: u64,
+    pub(super) shared_bytes: u64,
     pub(super) class: Option<u8>,
 }

@@ -1,8 +1,8 @@
 //! A core's session table, with the lists of sessions that need processing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use super::{CloseState, Session, client_eviction, idle::IdleTracker};
+use super::{CloseState, Session, client_eviction, idle::IdleTracker, recall::ReferringSessions};
 use crate::{
     core::{
         connection::{fairness::FairScheduler, output_limit::ReplyLimit},
@@ -70,6 +70,11 @@ impl SessionSlots {
         &mut self.connections
     }
 
+    /// The suspended proxy sessions.
+    pub(super) fn proxies_mut(&mut self) -> impl Iterator<Item = &mut Session> {
+        self.proxies.iter_mut().filter_map(Option::as_deref_mut)
+    }
+
     #[inline]
     fn list_mut(&mut self, conn: ConnId) -> &mut Vec<Option<Box<Session>>> {
         if is_proxy(conn) { &mut self.proxies } else { &mut self.connections }
@@ -97,8 +102,8 @@ pub(crate) struct SessionTable {
     pub backlog: VecDeque<ConnId>,
     /// Sessions whose replies wait until their data is durable.
     pub awaiting_durability: Vec<ConnId>,
-    /// Sessions that wait for socket buffer space, and since when (monotonic microseconds).
-    pub socket_waits: BTreeMap<ConnId, u64>,
+    /// Sessions whose replies may refer to stored values.
+    pub referring: ReferringSessions,
     /// Decides each session's quota per turn.
     pub scheduler: FairScheduler,
     /// The output limit of a reply.

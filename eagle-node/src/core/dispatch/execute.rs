@@ -1,6 +1,6 @@
 //! Passes a command to the core's engine, and its results to clients.
 
-use eagle_resp::{Reply, ReplySink};
+use eagle_resp::{Reply, ReplyReferences};
 use eagle_shard::{
     call::Call,
     memory::{admission::Admission, write_size::WriteSize},
@@ -28,25 +28,11 @@ impl Core {
         session: &mut Session,
         context: &RequestContext<'_>,
     ) {
-        if self.can_send_directly(session, context) {
-            self.execute_with_direct_send(session, context);
-        } else {
-            self.execute_with_sink(session, context, None);
-        }
-    }
-
-    /// The same, with an optional socket for sending the reply directly.
-    #[inline]
-    pub(crate) fn execute_with_sink(
-        &mut self,
-        session: &mut Session,
-        context: &RequestContext<'_>,
-        sink: Option<&mut dyn ReplySink>,
-    ) {
         let (mute, mut no_reply) = (session.replies.next_mute(), None);
         let client = Some((self.id, session.conn));
-        session.replies.write_ready(|out| {
-            let executed = self.admit_and_execute(client, context, out, sink, Shard::execute_with);
+        session.replies.write_referring(|out, references| {
+            let executed =
+                self.admit_and_execute(client, context, out, Some(references), Shard::execute_with);
             executed.map_err(|reason| no_reply = Some(reason)).unwrap_or_default().durable_position
         });
         match no_reply {
@@ -98,14 +84,25 @@ impl Core {
         self.admit_and_execute(client, context, out, None, Shard::execute_with)
     }
 
-    /// The same with a socket for the reply. `run` performs the call on the shard.
+    /// The same for a reply that may refer to stored values.
+    pub(crate) fn execute_referring(
+        &mut self,
+        client: ClientId,
+        context: &RequestContext<'_>,
+        out: &mut Vec<u8>,
+        references: &mut ReplyReferences,
+    ) -> Result<ExecOutcome, NoReply> {
+        self.admit_and_execute(Some(client), context, out, Some(references), Shard::execute_with)
+    }
+
+    /// The same with a function that performs the call on the shard.
     #[inline]
     pub(crate) fn admit_and_execute(
         &mut self,
         client: Option<ClientId>,
         context: &RequestContext<'_>,
         out: &mut Vec<u8>,
-        sink: Option<&mut dyn ReplySink>,
+        references: Option<&mut ReplyReferences>,
         run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
     ) -> Result<ExecOutcome, NoReply> {
         self.hold.load.commands += u64::from(context.meta.scope.may_wait());
@@ -114,7 +111,7 @@ impl Core {
             _ => self.admit_timed(context),
         };
         match admission {
-            Admission::Runs => self.execute_admitted(client, context, out, sink, run),
+            Admission::Runs => self.execute_admitted(client, context, out, references, run),
             Admission::Waits => Err(NoReply::Stalled),
             Admission::Refused(refusal) => {
                 Reply::new(out, context.meta.protocol).error_line(refusal.line());
@@ -130,11 +127,11 @@ impl Core {
         client: Option<ClientId>,
         context: &RequestContext<'_>,
         out: &mut Vec<u8>,
-        sink: Option<&mut dyn ReplySink>,
+        references: Option<&mut ReplyReferences>,
         run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
     ) -> Result<ExecOutcome, NoReply> {
         self.ongoing.keyspace_events.current_client = client;
-        let executed = self.engine.execute(client, context, out, sink, run);
+        let executed = self.engine.execute(client, context, out, references, run);
         if !self.engine.changes.is_empty() {
             self.notify_changes();
         }

@@ -1,7 +1,7 @@
 //! A multi-shard command on held cores ([`super::direct`]): its start, its calls and its end.
 //! `home` is the client's core.
 
-use eagle_resp::OwnedArgs;
+use eagle_resp::{OwnedArgs, ReplyReferences};
 use eagle_shard::{
     call::KeyRef,
     dash::HashedKey,
@@ -69,6 +69,8 @@ pub(crate) struct DirectCommand<'a> {
     position: Option<DurablePosition>,
     /// How many bytes the reply may still grow. `None` once it is too long.
     pub(crate) reply_bytes_left: Option<usize>,
+    /// Set before a last step whose response is the whole reply.
+    pub(crate) references: Option<ReplyReferences>,
     pub(crate) has_cold_data: bool,
     has_written: bool,
     /// It has changed nothing, and must wait for the disk or for space, which takes locks.
@@ -117,6 +119,7 @@ impl<'a> DirectCommand<'a> {
             position: None,
             reply_bytes_left: Some(reply_bytes_max),
             has_cold_data,
+            references: None,
             has_written: false,
             needs_locks,
         })
@@ -257,7 +260,13 @@ impl<'a> DirectCommand<'a> {
         if is_part_of_reply {
             step.reply_bytes_max = self.reply_bytes_left.unwrap_or(0);
         }
-        match direct::call(self.home, to, step, CallKeys { hashes, remote }, out) {
+        match direct::call(
+            self.home,
+            to,
+            step,
+            CallKeys { hashes, remote },
+            (out, self.references.as_mut()),
+        ) {
             Ok(position) => self.position = direct::later(self.position, position),
             Err(_) => self.reply_bytes_left = None,
         }
@@ -271,6 +280,7 @@ impl<'a> DirectCommand<'a> {
     /// Returns false if the session now waits for writes.
     pub(crate) fn end(self, session: &mut Session, mut reply: Option<&[u8]>) -> bool {
         let Self { home, context, plan, mode, position, .. } = self;
+        let references = self.references.unwrap_or_default();
         if self.reply_bytes_left.is_none() {
             home.sessions.output_limit.disconnect(session, &mut home.metrics.stats);
             reply = Some(&[]);
@@ -280,15 +290,13 @@ impl<'a> DirectCommand<'a> {
                 home,
                 session,
                 context,
-                (reply.unwrap_or_default(), position),
+                (reply.unwrap_or_default(), references),
+                position,
             );
             return false;
         }
         if let Some(reply) = reply {
-            session.replies.write_ready(|out| {
-                out.extend_from_slice(reply);
-                position
-            });
+            session.replies.write_encoded((reply, references), position);
         }
         let names = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
         mode != CommandTransaction::Batch

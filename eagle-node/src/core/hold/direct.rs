@@ -26,7 +26,7 @@
 use std::sync::Arc;
 
 use eagle_pmem::{TransactionId, TransactionMark, TransactionStep};
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::{Args, OwnedArgs, ReplyReferences};
 use eagle_shard::{
     call::{DbId, KeySource},
     dash::HashedKey,
@@ -428,18 +428,24 @@ pub(super) fn call(
     to: CoreId,
     context: &RequestContext<'_>,
     keys: CallKeys<'_>,
-    out: &mut Vec<u8>,
+    (out, mut references): (&mut Vec<u8>, Option<&mut ReplyReferences>),
 ) -> Result<Option<DurablePosition>, NoReply> {
     if context.meta.durability == DurabilityLevel::Synced && to != home.id {
-        return call_synced(home, to, context, keys, out);
+        return call_synced(home, to, context, keys, (out, references));
     }
     let (client, step) =
         (Some((home.id, current(home).conn)), context.in_scope(RequestScope::Step));
     let mut execute = |core: &mut Core, sources: &[KeySource<'_>]| {
         core.engine.shard.prefetched_keys.extend_from_slice(keys.hashes);
-        let executed = core.admit_and_execute(client, &step, out, None, |shard, call, options| {
-            call.with_sources(sources, |call| shard.execute_with(call, options))
-        });
+        let executed = core.admit_and_execute(
+            client,
+            &step,
+            out,
+            references.take(),
+            |shard, call, options| {
+                call.with_sources(sources, |call| shard.execute_with(call, options))
+            },
+        );
         core.engine.shard.prefetched_keys.clear();
         executed
     };
@@ -467,7 +473,7 @@ fn call_synced(
     to: CoreId,
     context: &RequestContext<'_>,
     keys: CallKeys<'_>,
-    out: &mut Vec<u8>,
+    out: (&mut Vec<u8>, Option<&mut ReplyReferences>),
 ) -> Result<Option<DurablePosition>, NoReply> {
     // The held core has no reply that waits, so it needs no sync round of its own.
     let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
@@ -538,8 +544,8 @@ pub(crate) fn run_on_shard(
     }
     let context = RequestContext { reply_bytes_max: reply_bytes_max(home, context), ..*context };
     let (mute, mut is_truncated) = (session.replies.next_mute(), false);
-    session.replies.write_ready(|out| {
-        let called = call(home, owner, &context, CallKeys::default(), out);
+    session.replies.write_referring(|out, references| {
+        let called = call(home, owner, &context, CallKeys::default(), (out, Some(references)));
         called.map_err(|_| is_truncated = true).unwrap_or_default()
     });
     if is_truncated {

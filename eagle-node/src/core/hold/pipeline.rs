@@ -9,7 +9,7 @@
 //! On a held core a command is applied at once. It is no transaction: it runs as it would after a
 //! message, and is sent as one if it would have to wait there.
 
-use eagle_resp::Args;
+use eagle_resp::{Args, ReplyReferences, pieces};
 use eagle_shard::{
     call::DbId,
     spec::{CommandRunner, CommandSpec},
@@ -158,7 +158,8 @@ fn execute(
     let (from, conn, mut reply) = (home.id, session.conn, std::mem::take(&mut home.reply_scratch));
     reply.clear();
     let core = core_at(home, to);
-    let executed = core.execute(Some((from, conn)), context, &mut reply);
+    let mut references = ReplyReferences::default();
+    let executed = core.execute_referring((from, conn), context, &mut reply, &mut references);
     // The work of a holder does not make a core busy.
     core.hold.load.commands -= 1;
     if core.can_serve_blocked() {
@@ -179,16 +180,28 @@ fn execute(
                 true => session.replies.mark_applied(request),
                 false => core.peers.report_when_applied(from, id, context.meta.role, position),
             }
-            core.respond_when_durable(from, id, 0, Some(position), (&reply[..], is_unreplicated));
+            if references.is_empty() {
+                session.turn.reply_bytes += reply.len();
+                core.respond_when_durable(
+                    from,
+                    id,
+                    0,
+                    Some(position),
+                    (&reply[..], is_unreplicated),
+                );
+            } else {
+                let pieces = references.into_pieces(&reply, 0);
+                session.turn.reply_bytes += pieces::total_len(&pieces);
+                core.respond_in_pieces(from, id, 0, Some(position), (pieces, is_unreplicated));
+            }
             home.peers.links[to.index()].expect_response(0);
             session.turn.gated_replies += 1;
-            session.turn.reply_bytes += reply.len();
         }
-        Ok(_) => session.replies.write_ready(|out| {
-            out.extend_from_slice(&reply);
+        Ok(_) => {
             let replicas = is_unreplicated.then_some(&mut home.engine.gate.replicas);
-            replicas?.require_position(context.meta.durability)
-        }),
+            let gate = replicas.and_then(|it| it.require_position(context.meta.durability));
+            session.replies.write_encoded((&reply, references), gate);
+        }
         Err(NoReply::Truncated) => home.handle_truncated_reply(session, false),
         Err(NoReply::Stalled | NoReply::NeedsOffload) => core.engine.shard.cancel_offload(),
     }

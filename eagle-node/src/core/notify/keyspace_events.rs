@@ -15,7 +15,9 @@
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
-use eagle_resp::Args;
+use std::sync::Arc;
+
+use eagle_resp::{Args, pieces::SharedBytes};
 use eagle_shard::{
     call::{DbId, UnixMs},
     keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
@@ -34,6 +36,7 @@ use crate::{
         },
     },
     origin::CoreId,
+    shared::client_memory::SharedCopy,
 };
 
 impl Core {
@@ -135,7 +138,7 @@ impl Core {
     pub(crate) fn publish_in_order(
         &mut self,
         kind: SubscriptionKind,
-        args: Args<'_>,
+        (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
         request: ReportRequest,
     ) {
         let pending = &mut self.ongoing.keyspace_events.pending;
@@ -146,14 +149,24 @@ impl Core {
             PendingPublication::Event(..) => false,
         };
         match given.or_else(|| Some(pending.iter().rfind(is_earlier)?.0)) {
-            Some(at) => pending.push((at, PendingPublication::Message(kind, args.into(), request))),
-            None => self.publish_message(kind, args, request),
+            Some(at) => {
+                pending.push((at, PendingPublication::Message(kind, args.into(), shared, request)));
+            }
+            None => self.publish_message(kind, (args, shared.as_ref()), request),
         }
     }
 
-    fn publish_message(&mut self, kind: SubscriptionKind, args: Args<'_>, request: ReportRequest) {
-        let payload = ReportPayload::Counts(vec![self.deliver_message(kind, &args[1], &args[2])]);
-        self.send_report(request, payload);
+    fn publish_message(
+        &mut self,
+        kind: SubscriptionKind,
+        (args, shared): (Args<'_>, Option<&Arc<SharedCopy>>),
+        mut request: ReportRequest,
+    ) {
+        let message = shared.map_or(&args[2], |shared| shared.bytes());
+        // A shared message has taken credit, as if it were in the request.
+        request.request_bytes += message.len() - args[2].len();
+        let count = self.deliver_message(kind, &args[1], message, shared.cloned());
+        self.send_report(request, ReportPayload::Counts(vec![count]));
     }
 
     /// Handles events from another core or from this one.
@@ -229,8 +242,8 @@ impl Core {
         for (_, publication) in pending.drain(..due) {
             match publication {
                 PendingPublication::Event(event, db, key) => self.publish_event(event, db, &key),
-                PendingPublication::Message(kind, args, request) => {
-                    self.publish_message(kind, args.as_args(), request);
+                PendingPublication::Message(kind, args, shared, request) => {
+                    self.publish_message(kind, (args.as_args(), shared.as_ref()), request);
                 }
             }
         }
@@ -245,7 +258,7 @@ impl Core {
             if is_enabled {
                 let mut channel = format!("__{kind}@{db}__:").into_bytes();
                 subject.iter().for_each(|part| channel.extend_from_slice(part));
-                self.deliver_message(SubscriptionKind::Channel, &channel, &message.concat());
+                self.deliver_message(SubscriptionKind::Channel, &channel, &message.concat(), None);
             }
         };
         if event.class != EventClass::SUBKEYS {

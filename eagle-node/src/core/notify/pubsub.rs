@@ -4,22 +4,26 @@
 //! subscribers to its channel or to any pattern. A client may send further requests while its
 //! message is in flight. Messages between two cores stay in order, so a client's messages do too.
 //!
+//! All subscribers on all cores share one copy of a long message.
+//!
 //! A client that does not read is closed at its limit (`client-output-buffer-limit pubsub`).
 
+use std::sync::Arc;
+
 use ahash::AHashSet;
-use eagle_resp::{Protocol, Reply};
+use eagle_resp::{Protocol, Reply, ReplyReferences, pieces::SHARED_LEN_MIN};
 use eagle_shard::{glob, slot::SlotId};
 
 use crate::{
     core::{
         Core,
-        connection::Session,
+        connection::{CloseState, Session},
         moves::pins,
         notify::tables::{ChannelName, ChannelTable, Subscription},
         rpc::report::SubscriptionKind,
     },
     origin::{ConnId, CoreId},
-    shared::{holds::CoreSet, subscribers::ChannelFilter},
+    shared::{client_memory::SharedCopy, holds::CoreSet, subscribers::ChannelFilter},
 };
 
 /// Whether keyspace events may be published on a channel, or on one that the pattern matches.
@@ -234,43 +238,69 @@ impl Core {
     }
 
     /// Sends a message to the subscribers on this core. Returns how many times it was sent.
+    /// `shared` is a copy of it, if one exists.
     pub(crate) fn deliver_message(
         &mut self,
         kind: SubscriptionKind,
         channel: &[u8],
         message: &[u8],
+        mut shared: Option<Arc<SharedCopy>>,
     ) -> u64 {
         let tables = &self.ongoing.channels.tables;
         let clients = tables[kind as usize].get(channel).cloned().unwrap_or_default();
         if kind == SubscriptionKind::Shard {
-            return self.push_to_clients(&clients, &[b"smessage", channel, message]);
+            return self.push_to_clients(&clients, &[b"smessage", channel], message, &mut shared);
         }
         let matching: Vec<_> = tables[SubscriptionKind::Pattern as usize]
             .iter()
             .filter(|(pattern, _)| glob::matches(pattern, channel, glob::MatchCase::Sensitive))
             .map(|(pattern, clients)| (pattern.clone(), clients.clone()))
             .collect();
-        let mut count = self.push_to_clients(&clients, &[b"message", channel, message]);
+        let mut count =
+            self.push_to_clients(&clients, &[b"message", channel], message, &mut shared);
         for (pattern, clients) in matching {
-            count += self.push_to_clients(&clients, &[b"pmessage", &pattern, channel, message]);
+            count += self.push_to_clients(
+                &clients,
+                &[b"pmessage", &pattern, channel],
+                message,
+                &mut shared,
+            );
         }
         count
     }
 
-    fn push_to_clients(&mut self, clients: &[ConnId], parts: &[&[u8]]) -> u64 {
-        let mut encoded: [Option<Vec<u8>>; 2] = [None, None];
+    fn push_to_clients(
+        &mut self,
+        clients: &[ConnId],
+        head: &[&[u8]],
+        message: &[u8],
+        shared: &mut Option<Arc<SharedCopy>>,
+    ) -> u64 {
+        if shared.is_none() && message.len() >= SHARED_LEN_MIN && !clients.is_empty() {
+            *shared = Some(self.shared.client_memory.share(message));
+        }
+        let encode = |protocol| {
+            let (mut bytes, mut references) = (Vec::new(), ReplyReferences::default());
+            let mut reply = Reply::new(&mut bytes, protocol);
+            reply.references = Some(&mut references);
+            reply.push(head.len() + 1);
+            head.iter().for_each(|part| reply.bulk(part));
+            reply.bulk_shared(message.len(), [message], |_| Some(shared.clone()?));
+            let pieces = shared.is_some().then(|| references.into_pieces(&bytes, 0));
+            (bytes, pieces)
+        };
+        let mut encoded = [None, None];
         for conn in clients {
             let Some(session) = self.sessions.get_mut(*conn) else { continue };
-            let protocol = session.client_protocol();
-            let bytes =
-                encoded[usize::from(protocol == Protocol::Resp3)].get_or_insert_with(|| {
-                    let mut bytes = Vec::new();
-                    let mut reply = Reply::new(&mut bytes, protocol);
-                    reply.push(parts.len());
-                    parts.iter().for_each(|part| reply.bulk(part));
-                    bytes
-                });
-            session.send_push(bytes);
+            let (protocol, is_blocked) = (session.client_protocol(), session.is_command_blocked);
+            let cached = &mut encoded[usize::from(protocol == Protocol::Resp3)];
+            match cached.get_or_insert_with(|| encode(protocol)) {
+                (bytes, None) => session.send_push(bytes),
+                _ if session.close_state == CloseState::Closed => {}
+                (_, Some(pieces)) => {
+                    session.client_replies().push_pieces(pieces.clone(), is_blocked)
+                }
+            }
             let unsent = session.unsent_bytes();
             self.sessions.mark_for_flush(*conn);
             self.enforce_client_memory_limit(*conn, unsent);

@@ -19,7 +19,10 @@ use crate::{
     config::NotifyFlags,
     core::rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
     origin::{ClientId, ConnId},
-    shared::subscribers::{SubscriberCores, tracking::PrefixRegistration},
+    shared::{
+        client_memory::SharedCopy,
+        subscribers::{SubscriberCores, tracking::PrefixRegistration},
+    },
 };
 
 /// A channel or pattern, shared by the client's table and the core's.
@@ -262,7 +265,7 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 pub(super) enum PendingPublication {
     Event(KeyEvent, DbId, Box<[u8]>),
     /// The arguments of a `PUBLISH`, whose request gets the number of receivers.
-    Message(SubscriptionKind, OwnedArgs, ReportRequest),
+    Message(SubscriptionKind, OwnedArgs, Option<Arc<SharedCopy>>, ReportRequest),
 }
 
 /// A core's state for distributing key changes.

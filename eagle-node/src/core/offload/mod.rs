@@ -24,7 +24,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use eagle_resp::{ArgRange, OwnedArgs};
+use eagle_resp::{ArgRange, OwnedArgs, ReplyPiece};
 use eagle_shard::memory::reservation::MemoryReservation;
 
 use self::sliced::SlicedWork;
@@ -430,6 +430,7 @@ impl Core {
         }
         let (core, request_id) = (to.from, to.request.request_id);
         let is_error = pieces.first().is_some_and(|piece| piece.starts_with(b"-"));
+        let pieces = Vec::from_iter(pieces.into_iter().map(ReplyPiece::Owned));
         match executed {
             // The gate is off by now, and the new primary may lack this data.
             _ if to.is_unreplicated && !is_error && self.is_demoted() => {
@@ -447,9 +448,12 @@ impl Core {
                     is_unreplicated: false,
                     bytes: Default::default(),
                     pieces,
+                    is_after_offload: true,
                 });
             }
-            Ok(_) => self.respond_after_offload(core, request_id, RequestOutcome::Pieces(pieces)),
+            Ok(_) => {
+                self.respond_after_offload(core, request_id, RequestOutcome::pieces(pieces, false))
+            }
         }
     }
 

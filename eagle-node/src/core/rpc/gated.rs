@@ -12,6 +12,8 @@
 
 use std::ops::Range;
 
+use eagle_resp::{ReplyPiece, pieces};
+
 use crate::{
     core::{
         Core,
@@ -39,6 +41,11 @@ pub(crate) fn defers_replicas(role: PipelineRole, position: DurablePosition) -> 
         && position.level == DurabilityLevel::Written
 }
 
+#[inline]
+fn is_awaited(core: &Core, position: DurablePosition) -> bool {
+    core.engine.gate.may_hold_replies() && !core.engine.gate.watermarks().covers(position)
+}
+
 impl Core {
     /// Responds to a request of `request_bytes` bytes as soon as a position is durable. Replicas
     /// may lack the data that an *unreplicated* response exposes.
@@ -50,10 +57,7 @@ impl Core {
         position: Option<DurablePosition>,
         (bytes, is_unreplicated): (impl AsRef<[u8]> + Into<ResponseBytes>, bool),
     ) {
-        let gate = &self.engine.gate;
-        let is_awaited =
-            |it: &DurablePosition| gate.may_hold_replies() && !gate.watermarks().covers(*it);
-        let Some(durable_position) = position.filter(is_awaited) else {
+        let Some(durable_position) = position.filter(|it| is_awaited(self, *it)) else {
             let bytes = bytes.as_ref();
             self.peers.links[to.index()].outbox.response_bytes().extend_from_slice(bytes);
             self.count_response_memory(to, None, bytes.len());
@@ -68,6 +72,36 @@ impl Core {
             is_unreplicated,
             bytes: bytes.into(),
             pieces: Vec::new(),
+            is_after_offload: false,
+        });
+    }
+
+    /// The same for a response in pieces.
+    #[cold]
+    pub(crate) fn respond_in_pieces(
+        &mut self,
+        to: CoreId,
+        request_id: RequestId,
+        request_bytes: usize,
+        position: Option<DurablePosition>,
+        (pieces, is_unreplicated): (Vec<ReplyPiece>, bool),
+    ) {
+        self.peers.separate_bytes =
+            self.peers.separate_bytes.wrapping_add(pieces::total_len(&pieces));
+        let Some(durable_position) = position.filter(|it| is_awaited(self, *it)) else {
+            self.count_response_memory(to, None, pieces::owned_len(&pieces));
+            let outcome = RequestOutcome::pieces(pieces, is_unreplicated);
+            return self.peers.respond(to, request_id, request_bytes, outcome);
+        };
+        self.peers.push_gated(GatedResponse {
+            to,
+            request_id,
+            request_bytes: Some(request_bytes),
+            durable_position,
+            is_unreplicated,
+            bytes: ResponseBytes::new(),
+            pieces,
+            is_after_offload: false,
         });
     }
 
@@ -93,14 +127,15 @@ impl Core {
                     );
                     continue;
                 };
-                // Only a command that ran on another thread replies in pieces.
-                if !gated.pieces.is_empty() {
-                    let outcome = RequestOutcome::Pieces(gated.pieces);
-                    self.respond_after_offload(gated.to, gated.request_id, outcome);
-                    continue;
+                let GatedResponse { to, request_id: id, pieces, is_unreplicated, .. } = gated;
+                if gated.is_after_offload {
+                    self.respond_after_offload(to, id, RequestOutcome::pieces(pieces, false));
+                } else if pieces.is_empty() {
+                    let reply = (&gated.bytes[..], is_unreplicated);
+                    self.respond_when_durable(to, id, request_bytes, None, reply);
+                } else {
+                    self.respond_in_pieces(to, id, request_bytes, None, (pieces, is_unreplicated));
                 }
-                let reply = (&gated.bytes[..], gated.is_unreplicated);
-                self.respond_when_durable(gated.to, gated.request_id, request_bytes, None, reply);
             }
         }
         if !self.peers.delayed_reports.is_empty() {
@@ -172,7 +207,7 @@ impl Core {
         for gated in lost.flat_map(std::mem::take).collect::<Vec<_>>() {
             self.peers.release_gated(&gated);
             match gated.request_bytes {
-                Some(_) if !gated.pieces.is_empty() => {
+                Some(_) if gated.is_after_offload => {
                     self.respond_after_offload(gated.to, gated.request_id, RequestOutcome::Failed);
                 }
                 Some(request_bytes) => {

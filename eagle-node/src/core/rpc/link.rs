@@ -6,6 +6,7 @@ use std::{
 };
 
 use eagle_pmem::LogPosition;
+use eagle_resp::{ReplyPiece, pieces};
 use eagle_shard::{
     memory::reservation::{MemoryCounter, MemoryReservation},
     spec::CommandTraits,
@@ -199,13 +200,15 @@ pub(crate) struct GatedResponse {
     pub is_unreplicated: bool,
     pub bytes: ResponseBytes,
     /// If not empty, the response in pieces, instead of `bytes`.
-    pub pieces: Vec<Vec<u8>>,
+    pub pieces: Vec<ReplyPiece>,
+    /// As in [`PeerResponse`].
+    pub is_after_offload: bool,
 }
 
 impl GatedResponse {
     /// Its size if it is large, or else 0.
     fn large_bytes(&self) -> usize {
-        let bytes = self.bytes.len() + self.pieces.iter().map(Vec::len).sum::<usize>();
+        let bytes = self.bytes.len() + pieces::owned_len(&self.pieces);
         if bytes >= LARGE_BUFFER_BYTES { bytes } else { 0 }
     }
 }
@@ -246,8 +249,8 @@ pub(crate) struct PeerLinks {
     pub gated_responses: [VecDeque<GatedResponse>; 4],
     /// The requests with gated responses that are reported as applied once the log is written.
     unreported: Vec<(CoreId, RequestId, LogPosition)>,
-    /// The total bytes ever added to these queues (wraps).
-    pub gated_bytes: usize,
+    /// The total bytes of the responses that were gated or in pieces (wraps).
+    pub separate_bytes: usize,
     /// Accounts for the large responses that are in them now.
     gated_memory: MemoryReservation,
     /// Bytes of the large responses produced in this turn.
@@ -275,7 +278,7 @@ impl PeerLinks {
             credit: credit.max(1),
             gated_responses: Default::default(),
             unreported: Vec::new(),
-            gated_bytes: 0,
+            separate_bytes: 0,
             gated_memory: responses.reserve(0),
             large_bytes_in_turn: 0,
             delayed_reports: Vec::new(),
@@ -285,7 +288,7 @@ impl PeerLinks {
 
     /// Holds a response until it is durable.
     pub(crate) fn push_gated(&mut self, gated: GatedResponse) {
-        self.gated_bytes = self.gated_bytes.wrapping_add(gated.bytes.len());
+        self.separate_bytes = self.separate_bytes.wrapping_add(gated.bytes.len());
         self.gated_memory.resize(self.gated_memory.bytes() + gated.large_bytes());
         let DurablePosition { level, replica_batch, .. } = gated.durable_position;
         self.gated_responses[level as usize + 2 * usize::from(replica_batch > 0)].push_back(gated);
@@ -317,9 +320,9 @@ impl PeerLinks {
         self.gated_memory.resize(self.gated_memory.bytes() - gated.large_bytes());
     }
 
-    /// The response bytes produced for a core so far, whether in the outbox or gated.
+    /// The response bytes produced for a core so far, whether in the outbox's buffer or not.
     pub(crate) fn response_bytes(&mut self, to: CoreId) -> usize {
-        self.links[to.index()].outbox.response_bytes().len().wrapping_add(self.gated_bytes)
+        self.links[to.index()].outbox.response_bytes().len().wrapping_add(self.separate_bytes)
     }
 
     /// Whether nothing is in flight.

@@ -1,7 +1,8 @@
 //! Reads and merges the replies of shards.
 
 use eagle_resp::{
-    Protocol, Reply,
+    Protocol, Reply, ReplyPiece,
+    pieces::append_bytes,
     value::{array_header, frame_len},
 };
 use eagle_shard::spec::ReplyMerge;
@@ -43,6 +44,36 @@ pub(crate) fn merge_parts(
             }
         }
     }
+}
+
+/// Merges replies in pieces as [`ReplyMerge::PerKey`] does. Their elements are bulk strings or
+/// null.
+pub(crate) fn merge_pieces(key_parts: &[u16], parts: &[Vec<ReplyPiece>]) -> Vec<ReplyPiece> {
+    if let Some(error) = parts.iter().find(|part| part[0].starts_with(b"-")) {
+        return error.clone();
+    }
+    // The remaining pieces of each part, and the offset in the first.
+    let start = |first: &[u8]| reply_array_header(first).expect("an array").1;
+    let mut rest = Vec::from_iter(parts.iter().map(|part| (&part[..], start(&part[0]))));
+    let mut header = Vec::new();
+    Reply::new(&mut header, Protocol::Resp2).array(key_parts.len());
+    let mut merged = vec![ReplyPiece::Owned(header)];
+    for part in key_parts {
+        let (pieces, at) = &mut rest[usize::from(*part)];
+        let mut left = element_len(&pieces[0][*at..]);
+        while left > 0 {
+            let len = left.min(pieces[0].len() - *at);
+            match &pieces[0] {
+                ReplyPiece::Owned(bytes) => append_bytes(&mut merged, &bytes[*at..*at + len]),
+                shared @ ReplyPiece::Shared(_) => merged.push(shared.clone()),
+            }
+            (left, *at) = (left - len, *at + len);
+            if *at == pieces[0].len() {
+                (*pieces, *at) = (&pieces[1..], 0);
+            }
+        }
+    }
+    merged
 }
 
 /// An error reply, which is the same in both protocols.

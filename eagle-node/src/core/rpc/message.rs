@@ -15,7 +15,7 @@
 //! receiving core reuses the message's buffers.
 
 use eagle_pmem::LogPosition;
-use eagle_resp::{ArgRange, Args};
+use eagle_resp::{ArgRange, Args, ReplyPiece};
 use eagle_shard::memory::reservation::MemoryReservation;
 
 use crate::{
@@ -58,7 +58,12 @@ pub enum RequestOutcome {
         len: usize,
     },
     /// A long reply, in pieces that are sent without copying.
-    Pieces(Vec<Vec<u8>>),
+    Pieces {
+        /// The pieces.
+        pieces: Box<[ReplyPiece]>,
+        /// As for [`Self::Unreplicated`].
+        is_unreplicated: bool,
+    },
     /// The command runs on a thread pool, and its reply follows later. Other requests may be sent
     /// meanwhile.
     Offloaded,
@@ -74,6 +79,11 @@ impl RequestOutcome {
     /// A reply of this length.
     pub(crate) fn reply(len: usize, is_unreplicated: bool) -> Self {
         if is_unreplicated { Self::Unreplicated { len } } else { Self::Reply { len } }
+    }
+
+    /// A reply in these pieces.
+    pub(crate) fn pieces(pieces: Vec<ReplyPiece>, is_unreplicated: bool) -> Self {
+        Self::Pieces { pieces: pieces.into(), is_unreplicated }
     }
 
     /// The length of the reply, if there is one.

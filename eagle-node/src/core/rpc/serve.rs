@@ -8,7 +8,7 @@
 //! other cores or a background job. An *offloaded* command runs on a thread pool, and a *stalled*
 //! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
-use eagle_resp::{Args, Reply};
+use eagle_resp::{Args, Reply, ReplyReferences, pieces};
 use eagle_shard::{
     call::{Call, RunningCommand},
     memory::admission::Admission,
@@ -412,7 +412,9 @@ impl Core {
         };
         let waiter = ReportRequest { from, conn, request_id, request_bytes };
         match report.payload {
-            ReportPayload::WhenPublished(kind) => self.publish_in_order(kind, args, waiter),
+            ReportPayload::WhenPublished(kind) => {
+                self.publish_in_order(kind, (args, request.published.clone()), waiter)
+            }
             ReportPayload::WhenQuiescent => {
                 self.ongoing.pause.quiescence_waiters.push(waiter);
                 self.acknowledge_pause();
@@ -513,10 +515,10 @@ impl Core {
         let (client, in_transaction) = ((from, request.conn), context.meta.scope.is_locked());
         debug_assert_eq!(in_transaction, request.kind == RequestKind::RunLocked);
         let mut bytes = std::mem::take(self.peers.links[from.index()].outbox.response_bytes());
-        let start = bytes.len();
+        let (start, mut references) = (bytes.len(), ReplyReferences::default());
         let timer = self.metrics.call_times.start_request_timer(request, context.args);
         let executed = match &request.search {
-            None => self.execute(Some(client), context, &mut bytes),
+            None => self.execute_referring(client, context, &mut bytes, &mut references),
             Some(part) => {
                 let search = |shard: &mut Shard, call: &mut Call<'_>, options| {
                     shard.execute_search(&part.request, call, options);
@@ -543,7 +545,7 @@ impl Core {
             return self.peers.respond_with(from, request_id, request_bytes, &[]);
         }
         order::reads::check(self, from, request_id, context);
-        self.respond_executed(from, request, context, executed, start);
+        self.respond_executed(from, request, context, executed, (start, references));
         if !in_transaction && self.can_serve_blocked() {
             self.serve_ready_keys(context.now);
         }
@@ -557,7 +559,7 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
         executed: Result<ExecOutcome, NoReply>,
-        start: usize,
+        (start, references): (usize, ReplyReferences),
     ) {
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
         let in_transaction = context.meta.scope.is_locked();
@@ -586,6 +588,14 @@ impl Core {
                 self.engine.wait_for_locks(from, request, context);
             }
             Err(NoReply::NeedsOffload) => self.offload_for_peer(from, request, context),
+            Ok(position) if !references.is_empty() => {
+                let reply = (references.into_pieces(bytes, start), is_unreplicated);
+                bytes.truncate(start);
+                if let Some(position) = position.filter(|it| !watermarks.covers(*it)) {
+                    self.peers.report_when_applied(from, request_id, context.meta.role, position);
+                }
+                self.respond_in_pieces(from, request_id, request_bytes, position, reply);
+            }
             Ok(Some(position)) if !watermarks.covers(position) => {
                 let reply = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
                 bytes.truncate(start);
@@ -636,8 +646,8 @@ impl Core {
         request_id: RequestId,
         outcome: RequestOutcome,
     ) {
-        if let RequestOutcome::Pieces(pieces) = &outcome {
-            self.count_response_memory(to, None, pieces.iter().map(Vec::len).sum());
+        if let RequestOutcome::Pieces { pieces, .. } = &outcome {
+            self.count_response_memory(to, None, pieces::owned_len(pieces));
         }
         let response =
             PeerResponse { request_id, request_bytes: 0, is_after_offload: true, outcome };

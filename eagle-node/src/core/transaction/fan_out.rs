@@ -13,12 +13,15 @@
 
 use std::ops::{Deref, DerefMut};
 
-use eagle_resp::{OwnedArgs, Reply};
+use eagle_resp::{
+    OwnedArgs, Reply, ReplyPiece,
+    pieces::{self, SharedBytes},
+};
 use eagle_shard::{
     call::RunningCommand,
     compact_sort::CompactSort,
     memory::reservation::MemoryReservation,
-    spec::{CommandFlags, CommandRoute, CommandSpec, IndexAccess, ReplyMerge},
+    spec::{ChannelArgs, CommandFlags, CommandRoute, CommandSpec, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
 
@@ -34,7 +37,7 @@ use crate::{
         offload::OffloadState,
         order,
         rpc::{
-            merge::merge_parts,
+            merge::{merge_parts, merge_pieces},
             message::RequestOutcome,
             report::{CoreReport, ReportPayload},
         },
@@ -131,6 +134,8 @@ pub(crate) struct FanOut {
     pub pending_responses: u32,
     /// Responses, by part.
     pub responses: Vec<Vec<u8>>,
+    /// Those with references, by part, instead of their bytes. Empty if there are none.
+    pub response_pieces: Vec<Vec<ReplyPiece>>,
     /// Bytes of all responses so far, and their reservation once they are large.
     pub received_bytes: usize,
     pub memory: Option<MemoryReservation>,
@@ -166,6 +171,7 @@ impl FanOut {
             kind,
             pending_responses: 0,
             responses: Vec::new(),
+            response_pieces: Vec::new(),
             received_bytes: 0,
             memory: None,
             reports: Vec::new(),
@@ -209,6 +215,8 @@ pub(crate) struct FinishedFanOut {
     pub(crate) conn: ConnId,
     reply_slot: u32,
     pub(crate) reply: Vec<u8>,
+    /// If not empty, the reply in pieces, instead of `reply`.
+    pieces: Vec<ReplyPiece>,
     failure: Option<FanOutFailure>,
     is_barrier: bool,
     writes: bool,
@@ -226,7 +234,16 @@ impl FinishedFanOut {
                 && !shows_key;
         let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
         let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
-        Self { conn, reply_slot, reply, failure, is_barrier, writes, spec: fan_out.meta.spec }
+        Self {
+            conn,
+            reply_slot,
+            reply,
+            pieces: Vec::new(),
+            failure,
+            is_barrier,
+            writes,
+            spec: fan_out.meta.spec,
+        }
     }
 }
 
@@ -284,7 +301,7 @@ impl Core {
     }
 
     /// Requests the reports of some cores, for a node command that changes no data. The connection
-    /// continues meanwhile.
+    /// continues meanwhile. The cores share a long published message, whose argument is then empty.
     pub(crate) fn start_reports_from(
         &mut self,
         session: &mut Session,
@@ -296,10 +313,15 @@ impl Core {
         }
         let fan_out = self.begin_fan_out(session, context, FanOutKind::Reports, cores.len(), false);
         session.replies.mark_applied(session.replies.last_request());
-        let args = context.args;
-        let numbered: Option<OwnedArgs> =
-            sequence.map(|number| args.iter().chain([&number.to_le_bytes()[..]]).collect());
-        let args = numbered.as_ref().map_or(args, OwnedArgs::as_args);
+        let (args, number) = (context.args, sequence.map(u64::to_le_bytes));
+        let is_long = context.meta.spec.channels == ChannelArgs::One
+            && args[2].len() >= pieces::SHARED_LEN_MIN;
+        let published = is_long.then(|| self.shared.client_memory.share(&args[2]));
+        let changed: Option<OwnedArgs> = (is_long || number.is_some()).then(|| {
+            let first = [&args[0], &args[1], if is_long { &[] } else { &args[2] }];
+            first.into_iter().chain(number.as_ref().map(|it| &it[..])).collect()
+        });
+        let args = changed.as_ref().map_or(args, OwnedArgs::as_args);
         let context = RequestContext { args, ..*context };
         for (part, core) in cores.iter().enumerate() {
             self.request_part(
@@ -310,6 +332,12 @@ impl Core {
                 RequestKind::NodeCommand,
                 &context,
             );
+            if let Some(message) = &published {
+                let link = &mut self.peers.links[core.index()];
+                link.outstanding_bytes += message.bytes().len();
+                let request = link.outbox.growing().requests.last_mut();
+                request.expect("it was just added").published = Some(message.clone());
+            }
         }
         DispatchFlow::Next
     }
@@ -377,20 +405,28 @@ impl Core {
         now: TurnTime,
     ) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        let mut owned_bytes = bytes.len();
         match outcome {
             RequestOutcome::Reply { .. } | RequestOutcome::Unreplicated { .. } => {
                 fan_out.responses[part as usize] = bytes.to_vec();
             }
-            RequestOutcome::Pieces(mut pieces) if pieces.len() == 1 => {
-                fan_out.responses[part as usize] = pieces.remove(0);
+            RequestOutcome::Pieces { pieces, .. }
+                if matches!(fan_out.kind, FanOutKind::Merge { merge: ReplyMerge::PerKey, .. })
+                    && pieces.iter().any(|piece| matches!(piece, ReplyPiece::Shared(_))) =>
+            {
+                owned_bytes = pieces::owned_len(&pieces);
+                fan_out.response_pieces.resize(fan_out.responses.len(), Vec::new());
+                fan_out.response_pieces[part as usize] = pieces.into();
             }
-            RequestOutcome::Pieces(pieces) => fan_out.responses[part as usize] = pieces.concat(),
+            RequestOutcome::Pieces { pieces, .. } => {
+                fan_out.responses[part as usize] = pieces::concat(pieces.into());
+            }
             RequestOutcome::Failed => fan_out.failure = Some(FanOutFailure::NotDurable),
             RequestOutcome::Truncated => fan_out.failure = Some(FanOutFailure::ReplyTooLong),
             RequestOutcome::Report(report) => fan_out.reports.push(*report),
             RequestOutcome::Offloaded => unreachable!("its reply comes later"),
         }
-        self.count_shard_response_memory(index, bytes.len());
+        self.count_shard_response_memory(index, owned_bytes);
         self.count_response(index, now);
     }
 
@@ -399,6 +435,7 @@ impl Core {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.pending_responses = responses as u32;
         fan_out.responses = vec![Vec::new(); responses];
+        fan_out.response_pieces.clear();
     }
 
     pub(crate) fn count_response(&mut self, index: u32, now: TurnTime) {
@@ -458,13 +495,21 @@ impl Core {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (mut reply, mut delay, protocol) = (Vec::new(), None, fan_out.meta.protocol);
         self.metrics.timing.start_batch(1);
-        if fan_out.responses.iter().map(Vec::len).sum::<usize>()
+        let (mut parts, mut pieces) = (std::mem::take(&mut fan_out.response_pieces), Vec::new());
+        let piece_bytes: usize = parts.iter().map(|part| pieces::total_len(part)).sum();
+        if fan_out.responses.iter().map(Vec::len).sum::<usize>() + piece_bytes
             > self.sessions.output_limit.bytes(fan_out.meta.reply_use)
         {
             fan_out.failure = fan_out.failure.or(Some(FanOutFailure::ReplyTooLong));
         }
         match &fan_out.kind {
             _ if fan_out.failure.is_some() => {}
+            FanOutKind::Merge { key_parts, .. } if !parts.is_empty() => {
+                for (part, bytes) in parts.iter_mut().zip(&fan_out.responses) {
+                    pieces::append_bytes(part, bytes);
+                }
+                pieces = merge_pieces(key_parts, &parts);
+            }
             FanOutKind::Merge { merge, key_parts } => {
                 merge_parts(*merge, key_parts, &fan_out.responses, protocol, &mut reply);
             }
@@ -485,15 +530,18 @@ impl Core {
             delay.complete_reply(&mut reply);
         }
         if let Some(reply_override) = fan_out.reply_override.take() {
-            reply = reply_override;
+            (reply, pieces) = (reply_override, Vec::new());
         }
         fan_out.add_slow_time(slept_us.map(|us| us * 1000));
         fan_out.call_ns = fan_out.call_ns.map(|ns| ns + slept_us.unwrap_or(0) * 1000);
         fan_out.add_slow_time(self.metrics.timing.take_sample(0));
-        self.log_costly_fan_out(&fan_out, reply.len(), now);
-        let Some(delay) = delay else { return self.end_fan_out(&fan_out, reply) };
+        self.log_costly_fan_out(&fan_out, reply.len() + pieces::total_len(&pieces), now);
         self.metrics.record_fan_out_time(&fan_out);
-        self.ongoing.delayed_replies.add(delay, FinishedFanOut::new(&fan_out, reply));
+        let finished = FinishedFanOut { pieces, ..FinishedFanOut::new(&fan_out, reply) };
+        match delay {
+            Some(delay) => self.ongoing.delayed_replies.add(delay, finished),
+            None => self.ongoing.finished_fan_outs.push(finished),
+        }
     }
 
     /// Queues a fan-out's reply, to be passed to its session at the end of the turn.
@@ -510,7 +558,7 @@ impl Core {
 
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: FinishedFanOut, now: TurnTime) {
-        let reply_bytes = finished.reply.len();
+        let reply_bytes = finished.reply.len() + pieces::owned_len(&finished.pieces);
         // If a slot has no keys, a tool assigns it to another node. Replicas must know that first.
         let lists_slot_keys = finished.spec.name.ends_with("keysinslot");
         let replicated = if lists_slot_keys { self.batch_with_deletions() } else { 0 };
@@ -535,11 +583,12 @@ impl Core {
                 true => self.engine.gate.replicas.require_position(level),
                 false => (replicated > 0).then(|| DurablePosition::replica_batch(replicated)),
             };
-            let is_result = matches!(finished.spec.route, CommandRoute::Search(_))
-                && !finished.reply.starts_with(b"-");
-            if is_result && end.is_none() && !is_in_transaction {
+            if !finished.pieces.is_empty() {
+                session.replies.fill_pieces(finished.reply_slot, finished.pieces, end);
+            } else if matches!(finished.spec.route, CommandRoute::Search(_)) {
                 // It may take the whole client budget, so it is not copied.
-                session.replies.fill_pieces(finished.reply_slot, vec![finished.reply]);
+                let pieces = vec![ReplyPiece::Owned(finished.reply)];
+                session.replies.fill_pieces(finished.reply_slot, pieces, end);
             } else {
                 session.replies.fill_slot(finished.reply_slot, &finished.reply, end);
             }

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)
-//!   socket ◀─ send buffer ◀── encrypt, a slice at a time ◀── plaintext ◀── Core::take_output
+//!   socket ◀─ send buffer ◀── encrypt, a slice at a time ◀── plaintext ◀── Core::next_output
 //! ```
 //!
 //! A handshake costs as much as thousands of requests, so its bytes wait in a queue from which each
@@ -18,10 +18,14 @@ mod provider;
 pub(crate) mod rejection;
 mod x509;
 
-use std::io::{self, BufRead, Read, Write};
+use std::io::{self, BufRead, IoSlice, Read, Write};
 
 use rustls::{HandshakeKind, ServerConfig, ServerConnection};
 
+use crate::core::connection::replies::WriteProgress;
+
+/// The most sends of one call of [`TlsSession::write_slices`], so that other clients get their turn.
+const WRITES_PER_TURN: usize = 4;
 /// Bytes of plaintext encrypted for one send.
 const ENCRYPT_BYTES_MAX: usize = 64 << 10;
 /// From this many queued bytes on, a connection receives nothing until its handshake has advanced.
@@ -165,6 +169,41 @@ impl TlsSession {
             self.connection.write_tls(send_buffer)?;
         }
         Ok(())
+    }
+
+    /// Encrypts the first bytes of `slices`, and writes them to a socket until that is full. The
+    /// remaining ciphertext goes to an empty send buffer.
+    ///
+    /// # Errors
+    /// rustls has failed to encrypt.
+    pub(crate) fn write_slices(
+        &mut self,
+        slices: &[IoSlice<'_>],
+        socket: &mut dyn Write,
+        send_buffer: &mut Vec<u8>,
+    ) -> io::Result<WriteProgress> {
+        let (mut rest, mut sent) = (&mut slices.to_vec()[..], 0);
+        for _ in 0..WRITES_PER_TURN {
+            let mut left = ENCRYPT_BYTES_MAX;
+            let first = Vec::from_iter(rest.iter().map_while(|slice| {
+                let len = slice.len().min(left);
+                left -= len;
+                (len > 0).then(|| IoSlice::new(&slice[..len]))
+            }));
+            let len = self.connection.writer().write_vectored(&first)?;
+            self.connection.write_tls(socket)?;
+            if self.connection.wants_write() {
+                self.fill_send_buffer(send_buffer)?;
+                self.in_flight_bytes = len;
+                return Ok(WriteProgress { sent, buffered: len });
+            }
+            sent += len;
+            IoSlice::advance_slices(&mut rest, len);
+            if rest.is_empty() {
+                break;
+            }
+        }
+        Ok(WriteProgress { sent, buffered: 0 })
     }
 
     /// Called when a send has completed. Returns how many bytes of the core's output it carried,

@@ -26,6 +26,7 @@ impl CoreLoop {
             return self.acquire_cores(wanted);
         }
         let work_left = self.core.has_work()
+            || self.has_sent_pieces
             || self.has_responses_from_borrowed_core
             || self.core.engine.is_loading()
             || self.connections.has_closed()

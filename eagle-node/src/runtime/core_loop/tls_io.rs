@@ -164,24 +164,4 @@ impl CoreLoop {
         // TLS may have its own records to send.
         self.tls_ready_to_send.push(conn);
     }
-
-    /// Fills a connection's send buffer with the replies that the core may send, and any TLS
-    /// records. Returns false if there is nothing to send.
-    pub(super) fn fill_send_buffer(&mut self, conn: ConnId) -> bool {
-        let Some(connection) = self.connections.get(conn) else { return false };
-        let Some(tls) = &mut connection.tls else {
-            return self.core.take_output(conn, &mut connection.send_buffer);
-        };
-        if tls.accepts_output() {
-            self.core.take_output(conn, tls.output());
-        }
-        let filled = tls.fill_send_buffer(&mut connection.send_buffer);
-        let is_filled = !connection.send_buffer.is_empty();
-        if let Err(error) = filled {
-            tracing::warn!(%error, "TLS with a client failed");
-            self.connections.close(conn);
-            return false;
-        }
-        is_filled
-    }
 }

@@ -23,7 +23,7 @@ use crate::{
         WorkBound,
     },
     tiering::PlannedValue,
-    value::{self, CollectionView, EntryRef, collection::fetch::FieldChange},
+    value::{self, CollectionView, EntryRef, StringRef, collection::fetch::FieldChange},
 };
 
 pub mod counter;
@@ -329,8 +329,11 @@ fn open_hash<'s>(
 }
 
 fn hget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    match value(shard, call)? {
-        Some(value) => call.reply.bulk(value),
+    let (key, field) = (first_key_at(shard, call, 1)?, call.arg(2)?);
+    let found = entries::find_for_read(shard, call, key);
+    let hash = found.map(|found| shard.entries(&value::HASH, found)).transpose()?;
+    match hash.and_then(|hash| hash.get(field)) {
+        Some(value) => StringRef::Whole(value).write_stored(shard, &mut call.reply),
         None => call.reply.null(),
     }
     Ok(())
@@ -344,13 +347,14 @@ fn value<'s>(shard: &'s mut Shard, call: &Call<'_>) -> Result<Option<&'s [u8]>, 
 
 fn hmget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
-    let hash = open_hash(shard, call, key)?;
+    let found = entries::find_for_read(shard, call, key);
+    let hash = found.map(|found| shard.entries(&value::HASH, found)).transpose()?;
     call.reply.array(call.args.len() - 2);
     let reply = &mut call.reply;
     match hash {
         Some(hash) => hash.get_each(fields(call.args), |value| {
             match value {
-                Some(value) => reply.bulk(value),
+                Some(value) => StringRef::Whole(value).write_stored(shard, reply),
                 None => reply.null(),
             }
             reply.break_if_truncated()

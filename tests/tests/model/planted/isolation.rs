@@ -33,7 +33,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "isolation: a push message goes between the parts of a reply",
         file: "eagle-node/src/core/connection/replies/parts.rs",
-        original: "self.deferred_pushes.extend_from_slice(bytes);",
+        original: "self.defer_push(bytes);",
         mutated: "self.out.extend_from_slice(bytes);",
         found_by: YIELDING,
     },

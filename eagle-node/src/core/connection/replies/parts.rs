@@ -8,6 +8,8 @@
 //!   acknowledge the transaction. One that only reads streams its reply, each element behind its
 //!   own gate.
 
+use eagle_resp::{ReplyPiece, pieces::append_bytes};
+
 use super::{ReplyQueue, ReplySlot};
 use crate::engine::durability::commit_gate::DurablePosition;
 
@@ -15,7 +17,7 @@ use crate::engine::durability::commit_gate::DurablePosition;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OpenReply {
     Streamed,
-    /// No byte of `out` is sent from this offset on.
+    /// No ready byte is sent from this offset on.
     Withheld(usize),
 }
 
@@ -33,15 +35,7 @@ impl ReplyQueue {
     /// The same for one that writes, and includes the last of the [`Self::ready_bytes`].
     #[inline]
     pub(crate) fn withhold(&mut self, bytes: usize) {
-        while self.out.len() < bytes
-            && let Some(mut full) = self.full_buffers.pop_back()
-        {
-            self.full_bytes -= full.len();
-            self.shift_offsets(|from| from + full.len());
-            full.append(&mut self.out);
-            self.out = full;
-        }
-        let from = (self.out.len() - bytes).min(self.withheld_from().unwrap_or(usize::MAX));
+        let from = (self.ready_bytes() - bytes).min(self.withheld_from().unwrap_or(usize::MAX));
         self.open_reply = Some(OpenReply::Withheld(from));
     }
 
@@ -54,9 +48,9 @@ impl ReplyQueue {
             self.add_gate(from, commit);
         }
         self.open_reply = None;
-        if !self.deferred_pushes.is_empty() {
-            let pushes = std::mem::take(&mut self.deferred_pushes);
-            self.push_message(&pushes, false);
+        if self.pieces.as_ref().is_some_and(|queued| !queued.deferred_pushes.is_empty()) {
+            let pushes = self.remove_pieces(|queued| std::mem::take(&mut queued.deferred_pushes));
+            self.push_pieces(pushes, false);
         }
     }
 
@@ -68,9 +62,10 @@ impl ReplyQueue {
         }
     }
 
-    /// Updates the offsets into `out` after a change at its start.
+    /// Updates the offsets after the first ready bytes have left.
     #[inline]
-    pub(super) fn shift_offsets(&mut self, shift: impl Fn(usize) -> usize) {
+    pub(super) fn shift_offsets(&mut self, sent: usize) {
+        let shift = |from: usize| from.checked_sub(sent).expect("no gated byte is sent");
         self.gates.iter_mut().for_each(|gate| gate.from = shift(gate.from));
         if let Some(OpenReply::Withheld(from)) = &mut self.open_reply {
             *from = shift(*from);
@@ -81,7 +76,7 @@ impl ReplyQueue {
     /// If the client is blocked, the message overtakes the reply to that command.
     pub fn push_message(&mut self, bytes: &[u8], is_client_blocked: bool) {
         if self.open_reply.is_some() {
-            self.deferred_pushes.extend_from_slice(bytes);
+            self.defer_push(bytes);
         } else if self.slots.is_empty() {
             self.out.extend_from_slice(bytes);
         } else {
@@ -91,6 +86,26 @@ impl ReplyQueue {
             if is_client_blocked {
                 self.release_pushes();
             }
+        }
+    }
+
+    #[cold]
+    fn defer_push(&mut self, bytes: &[u8]) {
+        self.piece_bytes += bytes.len();
+        append_bytes(&mut self.pieces.get_or_insert_default().deferred_pushes, bytes);
+    }
+
+    /// Like [`Self::push_message`], for a message in pieces.
+    pub(crate) fn push_pieces(&mut self, pieces: Vec<ReplyPiece>, is_client_blocked: bool) {
+        if let [only] = &pieces[..] {
+            self.push_message(only, is_client_blocked);
+        } else if self.open_reply.is_some() {
+            self.count_pieces(&pieces).deferred_pushes.extend(pieces);
+        } else if self.slots.is_empty() {
+            self.append_pieces(pieces);
+        } else {
+            self.park_pieces(self.last_request().wrapping_add(1), pieces);
+            self.push_message(&[], is_client_blocked);
         }
     }
 
@@ -105,11 +120,13 @@ impl ReplyQueue {
         {
             return;
         }
-        for slot in self.slots.drain(1..) {
-            if let ReplySlot::Ready { start, end, .. } = slot {
+        for index in 1..self.slots.len() {
+            if let ReplySlot::Ready { start, end, .. } = self.slots[index] {
                 self.out.extend_from_slice(&self.parked[start..end]);
+                self.unpark_pieces(self.first_request.wrapping_add(index as u32));
             }
         }
+        self.slots.truncate(1);
         (self.parked, self.parked_garbage) = Default::default();
     }
 }

@@ -1,9 +1,12 @@
 //! Tests of the reply queue.
 
 use eagle_pmem::LogPosition;
+use eagle_resp::ReplyPiece;
 
 use super::*;
-use crate::engine::durability::commit_gate::DurabilityLevel;
+use crate::{
+    engine::durability::commit_gate::DurabilityLevel, shared::client_memory::ClientMemory,
+};
 
 fn at(committed: u64) -> DurableWatermarks {
     DurableWatermarks::all_at(LogPosition::from_raw(committed))
@@ -11,8 +14,21 @@ fn at(committed: u64) -> DurableWatermarks {
 
 fn take(replies: &mut ReplyQueue, committed: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    replies.take_sendable(at(committed), &mut bytes);
+    if !replies.take_sendable(at(committed), &mut bytes) && replies.has_ready_pieces() {
+        return take_pieces(replies, committed, usize::MAX);
+    }
     replies.mark_sent(bytes.len());
+    bytes
+}
+
+/// Writes to a socket with room for so many bytes.
+fn take_pieces(replies: &mut ReplyQueue, committed: u64, room: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    replies.send_pieces(at(committed), &mut |slices| {
+        slices.iter().for_each(|slice| bytes.extend_from_slice(slice));
+        bytes.truncate(room);
+        WriteProgress { sent: bytes.len(), buffered: 0 }
+    });
     bytes
 }
 
@@ -242,4 +258,57 @@ fn pushes_overtake_only_the_command_that_blocks() {
     assert_eq!(take(&mut replies, 0), b"1abc");
     replies.fill_slot(blocking, b"2", None);
     assert_eq!(take(&mut replies, 0), b"2");
+}
+
+#[test]
+fn pieces_leave_when_their_copies_would() {
+    // Two queues get the same replies, pushes, gates and transactions: one in pieces, and one as
+    // bytes. Sockets take any number of bytes.
+    for seed in 0..300 {
+        let (mut rng, memory) = (fastrand::Rng::with_seed(seed), ClientMemory::default());
+        let mut both: [ReplyQueue; 2] = Default::default();
+        let (mut pending, mut committed, mut expected) = (Vec::new(), 0, Vec::new());
+        for step in 0..100 {
+            let bytes = [b'[', step, step, step, b']'];
+            let [first, last] = [b"[", b"]"].map(|it| ReplyPiece::Owned(it.to_vec()));
+            let pieces = vec![first, ReplyPiece::Shared(memory.share(&bytes[1..4])), last];
+            let (gate, flag) = (rng.bool().then(|| committed + rng.u64(..3)), rng.bool());
+            let (position, [tested, model]) = (gate.and_then(written), &mut both);
+            match rng.u8(..12) {
+                0 => both.iter_mut().for_each(|it| put(it, &bytes, gate)),
+                1 => {
+                    tested.write_pieces(pieces, position);
+                    put(model, &bytes, gate);
+                }
+                2 => pending.push([tested.reserve_slot(), model.reserve_slot()]),
+                3 | 4 if !pending.is_empty() => {
+                    let requests = pending.swap_remove(rng.usize(..pending.len()));
+                    tested.fill_pieces(requests[0], pieces, position);
+                    model.fill_slot(requests[1], &bytes, position);
+                }
+                5 => {
+                    tested.push_pieces(pieces, flag);
+                    model.push_message(&bytes, flag);
+                }
+                6 => both.iter_mut().for_each(|it| it.push_message(&bytes, flag)),
+                7 => both.iter_mut().for_each(|it| it.begin_parts(flag)),
+                8 | 9 => both.iter_mut().for_each(|it| it.end_parts(position)),
+                10 if pending.is_empty() => {
+                    both.iter_mut().for_each(|it| it.mute(MuteMode::This));
+                    both[0].write_pieces(pieces, position);
+                    put(&mut both[1], &bytes, gate);
+                }
+                _ => committed += 1,
+            }
+            let [tested, model] = &mut both;
+            expected.extend(take(model, committed));
+            let room = rng.usize(..7);
+            let sent = take_pieces(tested, committed, room);
+            assert!(expected.drain(..room.min(expected.len())).eq(sent), "EAGLE_SEED={seed}");
+            assert_eq!(tested.unsent_bytes(), model.unsent_bytes() + expected.len());
+            assert!(tested.shared_bytes() <= memory.shared_copies.bytes());
+        }
+        both[0].discard();
+        assert_eq!((memory.shared_copies.bytes(), both[0].memory()), (0, 0));
+    }
 }

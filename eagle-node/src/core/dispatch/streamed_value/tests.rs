@@ -1,4 +1,4 @@
-//! Tests of streamed strings, with arbitrary receive and send sizes. The replies must equal those
+//! Tests of streamed strings, with arbitrary receive sizes. The replies must equal those
 //! of a core that receives every request in one piece.
 
 use std::{
@@ -30,8 +30,6 @@ struct SocketState {
     pending: VecDeque<u8>,
     /// Bytes that the client has received.
     received: Vec<u8>,
-    /// The socket accepts no direct sends.
-    is_full: bool,
 }
 
 impl SocketState {
@@ -50,14 +48,6 @@ impl SocketState {
 struct MockSocket(Arc<Mutex<SocketState>>);
 
 impl SocketIo for MockSocket {
-    fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize {
-        assert_eq!(conn, CLIENT);
-        let (mut state, all) = (self.0.lock().unwrap(), parts.concat());
-        let count = if state.is_full { 0 } else { state.random_len(all.len()) };
-        state.received.extend_from_slice(&all[..count]);
-        count
-    }
-
     fn readable_bytes(&self, _: ConnId) -> usize {
         let mut state = self.0.lock().unwrap();
         let max = state.pending.len();
@@ -242,48 +232,6 @@ fn disconnect_during_streaming_leaks_nothing() {
         }
         assert_eq!(fixture.core.shard().usage().log_live_bytes, live, "no leak after {sent} bytes");
     }
-}
-
-#[test]
-fn a_pipeline_of_long_strings_waits_for_its_socket_but_not_for_ever() {
-    // One reply is copied at a time while the client reads. If it does not read, a tick lets all
-    // its requests run.
-    const LEN: usize = 300_000;
-    let mut fixture = StreamingFixture::new(1);
-    fixture.round_trip(&encode(&[b"SET", b"long", &vec![b'x'; LEN]]));
-    fixture.core.set_socket_io(Some(Box::new(fixture.socket.clone())));
-    fixture.socket.0.lock().unwrap().is_full = true;
-    let unsent = |fixture: &StreamingFixture| {
-        let session = fixture.core.sessions().find(|session| session.conn == CLIENT).unwrap();
-        session.unsent_bytes() / LEN
-    };
-    fixture.step(CoreEvent::Received { conn: CLIENT, bytes: &mut b"GET long\r\n".repeat(5) });
-    assert_eq!(unsent(&fixture), 1);
-    fixture.end_turn();
-    assert_eq!(fixture.socket.0.lock().unwrap().received.len() / LEN, 1);
-    let turns_without_reading = |fixture: &mut StreamingFixture| {
-        fixture.step(CoreEvent::Tick);
-        (0..5).for_each(|_| fixture.core.end_turn(fixture.now, &mut CoreActions::default()));
-    };
-    turns_without_reading(&mut fixture);
-    assert_eq!(unsent(&fixture), 1);
-    fixture.now.mono_us += 100_000;
-    turns_without_reading(&mut fixture);
-    assert_eq!(unsent(&fixture), 4);
-}
-
-#[test]
-fn a_client_that_sends_all_before_it_reads_does_not_wait_for_its_socket() {
-    // The core has stopped reading from it. Its requests run although no time passes.
-    let mut fixture = StreamingFixture::new(1);
-    fixture.round_trip(&encode(&[b"SET", b"long", &vec![b'x'; 300_000]]));
-    fixture.core.set_socket_io(Some(Box::new(fixture.socket.clone())));
-    fixture.socket.0.lock().unwrap().is_full = true;
-    let mut bytes = [b"GET long\r\n".to_vec(), b"INCR n\r\n".repeat(200_000)].concat();
-    fixture.step(CoreEvent::Received { conn: CLIENT, bytes: &mut bytes });
-    (0..3).for_each(|_| fixture.core.end_turn(fixture.now, &mut CoreActions::default()));
-    let session = fixture.core.sessions().find(|session| session.conn == CLIENT).unwrap();
-    assert!(session.activity.commands > 2, "{}", session.activity.commands);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use eagle_resp::{Args, OwnedArgs, Reply};
+use eagle_resp::{Args, OwnedArgs, Reply, ReplyReferences};
 use eagle_shard::{
     call::{DbId, KeyRef},
     command::{self as data, list::lmove::blocks_for_one_item},
@@ -184,7 +184,8 @@ impl<'h> CommandSteps<'_, 'h> {
         self.buffers.split = split;
     }
 
-    /// Sends the whole command to one of the held shards, which reads the others in place.
+    /// Sends the whole command to one of the held shards, which reads the others in place. Its
+    /// response may have references, so it must be [forwarded](Self::forward).
     pub(super) fn send_whole(&mut self, to: CoreId) {
         let mut remote = mem::take(&mut self.buffers.remote);
         if self.held().is_some_and(|held| held.find_remote_keys(to, &mut remote))
@@ -201,6 +202,7 @@ impl<'h> CommandSteps<'_, 'h> {
         // Each key's own shard has tracked it.
         whole.meta.tracks_reads &= remote.is_empty();
         self.sent = 1;
+        held.references = Some(ReplyReferences::default());
         held.call(to, &mut whole, &hashes, &remote, response_buffer(self.buffers, 0));
         (self.buffers.hashes, self.buffers.remote) = (hashes, remote);
     }

@@ -5,7 +5,7 @@
 //! instead of locking keys by messages. `home` is the client's core. If the transaction cannot
 //! finish at once, it takes its locks.
 
-use eagle_resp::Args;
+use eagle_resp::{Args, ReplyReferences};
 use eagle_shard::{command::DEL, spec::CommandSpec};
 
 use super::{ExecStage, MultiState, remove_multi_state};
@@ -122,14 +122,12 @@ pub(crate) fn reply_when_written(
     home: &mut Core,
     session: &mut Session,
     context: &RequestContext<'_>,
-    (reply, position): (&[u8], Option<DurablePosition>),
+    reply: (&[u8], ReplyReferences),
+    position: Option<DurablePosition>,
 ) {
     let transaction = single_command(home, context.meta.spec, context.args);
     attach_locks(home, session, transaction);
-    session.replies.write_ready(|out| {
-        out.extend_from_slice(reply);
-        position
-    });
+    session.replies.write_encoded(reply, position);
     home.commit_if_complete(session, context.now);
 }
 

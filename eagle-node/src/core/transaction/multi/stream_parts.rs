@@ -7,7 +7,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, Reply};
+use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, Reply, ReplyReferences};
 use eagle_shard::{
     command::DEL,
     spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
@@ -165,7 +165,7 @@ pub(crate) fn serve(
     let message = core.peers.links[from.index()].outbox.growing();
     message.response_bytes = out;
     message.order_notices.extend(has_error.then_some((request.request_id, OrderNotice::HasError)));
-    core.respond_executed(from, request, part, Ok(outcome), start);
+    core.respond_executed(from, request, part, Ok(outcome), (start, ReplyReferences::default()));
 }
 
 /// Executes and counts a command of a part.

@@ -180,6 +180,7 @@ fn take_proxy(
 fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     let ProxiedRequest { from, request_id, request_bytes, .. } = request;
     proxy.replies.count_errors(&mut home.metrics.stats);
+    let pieces = proxy.replies.has_ready_pieces().then(|| proxy.replies.take_ready_pieces());
     let (reply, mut position) = proxy.replies.take_all();
     let deferred = position.as_mut().filter(|it| defers_replicas(request.role, **it));
     let is_unreplicated = deferred.map(|it| it.replica_batch = 0).is_some();
@@ -192,8 +193,18 @@ fn respond(home: &mut Core, request: ProxiedRequest, mut proxy: Box<Session>) {
     if let Some(position) = position {
         home.peers.report_when_applied(from, request_id, request.role, position);
     }
-    let response = (&reply[..], is_unreplicated);
-    home.respond_when_durable(from, request_id, request_bytes, position, response);
+    if let Some(pieces) = pieces {
+        home.respond_in_pieces(
+            from,
+            request_id,
+            request_bytes,
+            position,
+            (pieces, is_unreplicated),
+        );
+    } else {
+        let response = (&reply[..], is_unreplicated);
+        home.respond_when_durable(from, request_id, request_bytes, position, response);
+    }
     home.sessions.recycle_buffer(reply);
     home.ongoing.proxies.idle = Some(proxy);
 }
