@@ -72,7 +72,7 @@ impl PeerMessage {
     #[must_use]
     pub fn is_light(&self) -> bool {
         self.requests.len() <= LIGHT_MESSAGE_REQUESTS_MAX
-            && self.bytes.len() <= LIGHT_MESSAGE_BYTES_MAX
+            && self.request_bytes() <= LIGHT_MESSAGE_BYTES_MAX
             && self.responses.is_empty()
             && self.order_notices.is_empty()
             && self.slowlog_parts.is_empty()

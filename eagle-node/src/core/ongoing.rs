@@ -13,6 +13,7 @@ use crate::{
         notify::tables::{ChannelTable, KeyspaceEvents, TrackingTable},
         offload::{OffloadArgsInInput, OffloadQueue},
         replication::SyncRequest,
+        rpc::moved_input::MovedInput,
         tiering::DiskWaits,
         transaction::{
             fan_out::{FanOutTable, FinishedFanOut},
@@ -41,6 +42,8 @@ pub(crate) struct OngoingWork {
     pub offload_garbage: Vec<Vec<u8>>,
     /// Arguments of an offloaded command that are still in the current input buffer.
     pub offload_args_in_input: Option<OffloadArgsInInput>,
+    /// That buffer, if a request for another shard may take it.
+    pub moved_input: Option<MovedInput>,
     /// Finished commands, whose replies are passed to their sessions at the end of the event loop
     /// turn.
     pub finished_fan_outs: Vec<FinishedFanOut>,

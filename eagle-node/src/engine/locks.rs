@@ -702,6 +702,7 @@ mod tests {
             meta: RequestMeta::plain(table::spec_by_name(name), DbId(0), Protocol::Resp2),
             first_arg: 0,
             argc: 0,
+            moved_input: None,
             search: None,
             shipped: None,
             views: None,

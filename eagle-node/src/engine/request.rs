@@ -446,6 +446,8 @@ pub struct PeerRequest {
     pub first_arg: u32,
     /// The number of arguments.
     pub argc: u32,
+    /// The index of the message's `moved_inputs` that has them, if they are not in its `bytes`.
+    pub moved_input: Option<u16>,
     /// The request of the core that coordinates a search, which takes the place of arguments.
     pub search: Option<Arc<SearchPart>>,
     /// The script or `EXEC` that its arguments belong to, if it is a shipped transaction.
@@ -540,6 +542,7 @@ impl PeerRequest {
             meta,
             first_arg: 0,
             argc,
+            moved_input: None,
             search: None,
             shipped: None,
             views: None,

@@ -466,6 +466,7 @@ mod tests {
             meta: RequestMeta::plain(spec, DbId(0), Protocol::Resp2),
             first_arg: 0,
             argc: args.as_args().len() as u32,
+            moved_input: None,
             search: None,
             shipped: None,
             views: None,

@@ -13,6 +13,7 @@ use crate::{
             table::{SessionTable, is_proxy},
         },
         metrics::stats::CoreStats,
+        rpc::moved_input::MovedInput,
     },
     origin::{ConnId, TurnTime},
 };
@@ -206,10 +207,16 @@ impl Core {
         }
         let start = session.input.pending_offset();
         let mut bytes = session.input.take_buffer();
+        self.ongoing.moved_input = MovedInput::offer(&bytes, bytes.capacity());
         let progress = self.run_requests(session, &mut bytes, start, now);
-        match self.ongoing.offload_args_in_input.take() {
-            None => session.input.restore_buffer(bytes, progress.consumed),
-            Some(args_in_input) => {
+        match (self.ongoing.offload_args_in_input.take(), self.ongoing.moved_input.take()) {
+            (offloaded, Some(MovedInput::Promised(to))) => {
+                assert!(offloaded.is_none(), "only one request takes the buffer");
+                session.input.restore_buffer(bytes[progress.consumed..].to_vec(), 0);
+                self.peers.links[to.index()].outbox.attach_input(bytes);
+            }
+            (None, _) => session.input.restore_buffer(bytes, progress.consumed),
+            (Some(args_in_input), _) => {
                 let rest =
                     self.ongoing.fan_outs.transfer_input(args_in_input, bytes, progress.consumed);
                 session.input.restore_buffer(rest, 0);

@@ -20,7 +20,7 @@ use crate::{
         hold,
         moves::steering,
         order,
-        rpc::link::weighted_args,
+        rpc::{link::weighted_args, moved_input},
         tiering::{self, parked},
         transaction::coordinator::{self, linked},
     },
@@ -252,7 +252,12 @@ impl Core {
             } else {
                 RequestKind::Run
             };
-            self.send_request(owner, request_id, session.conn, kind, context);
+            let is_moved = self.ongoing.moved_input.is_some()
+                && kind == RequestKind::Run
+                && moved_input::try_send(self, owner, (request_id, session.conn), context);
+            if !is_moved {
+                self.send_request(owner, request_id, session.conn, kind, context);
+            }
             return DispatchFlow::Next;
         }
         if tiering::is_active(self)

@@ -129,6 +129,8 @@ pub struct PeerMessage {
     pub args: Vec<ArgRange>,
     /// Bytes of the arguments.
     pub bytes: Vec<u8>,
+    /// The input buffers of long requests, which have no arguments in `bytes`.
+    pub moved_inputs: Vec<Vec<u8>>,
     /// Notices, which are handled before the responses.
     pub order_notices: Vec<(RequestId, OrderNotice)>,
     /// Responses.
@@ -182,7 +184,9 @@ impl PeerMessage {
     #[must_use]
     pub fn args(&self, request: &PeerRequest) -> Args<'_> {
         let first = request.first_arg as usize;
-        Args::new(&self.bytes, &self.args[first..first + request.argc as usize])
+        let bytes =
+            request.moved_input.map_or(&self.bytes, |at| &self.moved_inputs[usize::from(at)]);
+        Args::new(bytes, &self.args[first..first + request.argc as usize])
     }
 
     /// Whether a request of this size fits into a message of at most `bytes_max` bytes, and as many
@@ -190,6 +194,27 @@ impl PeerMessage {
     pub(crate) fn has_capacity(&self, bytes: usize, args: usize, bytes_max: usize) -> bool {
         let fits = self.bytes.len() + bytes <= bytes_max && self.args.len() + args <= bytes_max;
         fits || self.requests.is_empty()
+    }
+
+    /// The bytes of its requests.
+    #[inline]
+    pub(crate) fn request_bytes(&self) -> usize {
+        self.bytes.len() + self.moved_inputs.iter().map(Vec::len).sum::<usize>()
+    }
+
+    /// Adds a command whose arguments stay in their buffer, and an empty place for that.
+    pub(crate) fn add_moved_request(
+        &mut self,
+        request_id: RequestId,
+        conn: ConnId,
+        context: &RequestContext<'_>,
+    ) {
+        let first_arg = u32::try_from(self.args.len()).expect("an outbox is split before that");
+        let index = u16::try_from(self.moved_inputs.len()).expect("credit limits them");
+        self.args.extend_from_slice(context.args.ranges());
+        self.moved_inputs.push(Vec::new());
+        let request = PeerRequest::new(request_id, conn, RequestKind::Run, context);
+        self.requests.push(PeerRequest { first_arg, moved_input: Some(index), ..request });
     }
 
     /// Adds a request.
@@ -224,6 +249,7 @@ impl Reusable for PeerMessage {
         const BUFFER_BYTES_MAX: usize = 1 << 20;
         self.requests.clear();
         self.args.clear();
+        self.moved_inputs.clear();
         self.responses.clear();
         self.order_notices.clear();
         self.reservations.clear();

@@ -9,6 +9,7 @@ pub mod gated;
 pub mod link;
 pub(crate) mod merge;
 pub mod message;
+pub(crate) mod moved_input;
 pub mod outbox;
 pub mod report;
 pub mod send;

@@ -113,6 +113,13 @@ impl PeerOutbox {
         self.growing().add_request(request_id, conn, kind, context);
     }
 
+    /// Supplies the buffer of the last [`PeerMessage::add_moved_request`].
+    pub(crate) fn attach_input(&mut self, input: Vec<u8>) {
+        let messages = self.full.iter_mut().chain(&mut self.growing);
+        let place = messages.rev().find_map(|message| message.moved_inputs.last_mut());
+        *place.filter(|place| place.is_empty()).expect("its message has not left") = input;
+    }
+
     /// Adds a response. Its bytes, if it has any, are at the end of [`Self::response_bytes`].
     pub(crate) fn add_response(&mut self, response: PeerResponse) {
         self.growing().responses.push(response);

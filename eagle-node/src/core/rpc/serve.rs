@@ -252,7 +252,7 @@ impl Core {
             }
             let bytes = self.peers.response_bytes_since(from, before);
             if self.metrics.timing.should_end_peer_sample(request, args, bytes) {
-                self.end_peer_sample(from, request, args, [message.bytes.len(), bytes]);
+                self.end_peer_sample(from, request, args, [message.request_bytes(), bytes]);
                 sampled = index + 1;
             }
             if self.peers.is_response_quota_exhausted()
