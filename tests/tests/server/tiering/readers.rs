@@ -20,9 +20,9 @@ const KEYS: usize = 200;
 const MEMBERS: usize = 60;
 const VALUE_BYTES: usize = 30_000;
 const STEPS: usize = 24;
-/// The repeated keys make them long enough for another thread.
-const LONG_COMMANDS: [&str; 3] =
-    ["SUNIONSTORE copy set set set", "SUNIONSTORE set copy copy copy", "SUNIONCARD 3 set set set"];
+/// Two rewrite a set. The repeated key makes the third long enough for another thread.
+const COMMANDS: [&str; 3] =
+    ["SUNIONSTORE copy set", "SUNIONSTORE set copy", "SUNIONCARD 3 set set set"];
 const COPY_OPTIONS: &str = "--shards 1 --enable-debug-command yes";
 
 fn value_of(key: usize) -> String {
@@ -31,7 +31,7 @@ fn value_of(key: usize) -> String {
 
 struct ReadServer {
     server: TieredServer,
-    /// Each has an offloaded command in progress.
+    /// Each has one of those commands in progress.
     clients: [RawClient; 2],
     rng: Rng,
 }
@@ -43,8 +43,8 @@ impl ReadServer {
         write_all(&mut server.conn, (0..KEYS).map(|key| format!("SET {key} {}", value_of(key))));
         write_all(&mut server.conn, (0..MEMBERS).map(|nth| format!("SADD set {}", value_of(nth))));
         let mut clients = [(); 2].map(|()| RawClient::connect(server.process.address()));
-        clients.iter_mut().for_each(|client| send(client, LONG_COMMANDS[0]));
-        wait_until("the first copy", || server.call("EXISTS copy") == RespValue::Integer(1));
+        write_all(&mut server.conn, COMMANDS.map(str::to_owned));
+        clients.iter_mut().for_each(|client| send(client, COMMANDS[2]));
         let threads = fs::read_dir(format!("/proc/{}/task", server.process.pid())).expect("a list");
         let mut names = threads.flatten().flat_map(|it| fs::read_to_string(it.path().join("comm")));
         assert!(names.any(|name| name == "offload\n"), "no command was offloaded");
@@ -54,7 +54,7 @@ impl ReadServer {
     fn step(&mut self) {
         let client = &mut self.clients[self.rng.usize(..2)];
         assert_eq!(client.reply().expect("a reply"), RespValue::Integer(MEMBERS as i64));
-        send(client, LONG_COMMANDS[self.rng.usize(..8).min(2)]);
+        send(client, COMMANDS[self.rng.usize(..8).min(2)]);
         for key in (self.rng.usize(..KEYS)..KEYS).take(self.rng.usize(..40)) {
             let old = self.server.call(&format!("SET {key} {} GET", value_of(key)));
             assert!(text(&old) == value_of(key), "key {key} has changed");
