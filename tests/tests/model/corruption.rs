@@ -504,6 +504,8 @@ fn destroy_extent(rng: &mut Rng, file: &mut Vec<u8>, kind: usize) -> bool {
     let extents = (file.len() - SUPERBLOCKS) / EXTENT;
     let [start, other] = [(); 2].map(|()| SUPERBLOCKS + rng.usize(1..extents) * EXTENT);
     let kept = SECTOR_BYTES * rng.usize(1..40);
+    // The body of a run has none. A start from a checkpoint only verifies it when it is read.
+    let has_header = file[start..].starts_with(&eagle_pmem::layout::EXTENT_MAGIC.to_le_bytes());
     match kind {
         0 => file[start..start + EXTENT].fill(0),
         1 => file.truncate(start),
@@ -512,7 +514,7 @@ fn destroy_extent(rng: &mut Rng, file: &mut Vec<u8>, kind: usize) -> bool {
         // A misdirected write.
         _ => file.copy_within(other + kept..other + EXTENT, start + kept),
     }
-    kind < 2
+    kind == 1 || kind == 0 && has_header
 }
 
 #[test]
