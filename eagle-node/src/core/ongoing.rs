@@ -13,7 +13,7 @@ use crate::{
         notify::tables::{ChannelTable, KeyspaceEvents, TrackingTable},
         offload::{OffloadArgsInInput, OffloadQueue},
         replication::SyncRequest,
-        rpc::moved_input::MovedInput,
+        rpc::outbox::MovedInput,
         tiering::DiskWaits,
         transaction::{
             fan_out::{FanOutTable, FinishedFanOut},

@@ -23,7 +23,10 @@ use std::{
 
 use socket2::SockRef;
 
-use super::{core_loop::LINGER_BYTES_MAX, ring::ConnTag};
+use super::{
+    core_loop::LINGER_BYTES_MAX,
+    ring::{ConnTag, INPUT_BUFFER_BYTES},
+};
 use crate::{
     origin::{ConnId, PeerAddr},
     os::tls::TlsSession,
@@ -144,6 +147,19 @@ impl ClientSocket {
             && self.send_buffer.is_empty()
             && !(self.closing || self.has_eof)
             && !self.is_handshaking()
+    }
+
+    /// Ends the throttling once input does not fill its buffer, but not at the end of a long
+    /// request: a multishot receive would take most of the next one, which must then be copied.
+    #[inline]
+    pub(super) fn update_throttle(
+        &mut self,
+        received: Result<usize, i32>,
+        is_in_long_request: impl FnOnce() -> bool,
+    ) {
+        if self.is_throttled && received.is_ok_and(|bytes| bytes < INPUT_BUFFER_BYTES) {
+            self.is_throttled = self.tls.is_none() && is_in_long_request();
+        }
     }
 
     /// The part of the output for the next send.

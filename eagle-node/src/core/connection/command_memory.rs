@@ -277,7 +277,7 @@ impl Core {
         if self.ongoing.memory_retry_us.take_if(|due_us| *due_us <= now.mono_us).is_some() {
             self.ongoing.offloads.may_start = true;
             self.wake_parked(WakeOn::Retry, now);
-            if self.sessions.referring.is_recall_unfinished {
+            if now.mono_us < self.sessions.referring.polls_until_us {
                 super::recall::copy_recalled(self, now);
             }
         }

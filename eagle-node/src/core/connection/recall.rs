@@ -21,6 +21,8 @@ use crate::{
 /// A pass copies about so many bytes, and visits about so many pieces, to keep its turn short.
 const PASS_BYTES_MAX: usize = 4 << 20;
 const PASS_PIECES_MAX: usize = 128 << 10;
+/// How long a core polls after a copy. Writers may wait for the next recall, which often follows.
+const POLL_US: u64 = 200_000;
 
 /// The sessions of a core that may have references.
 #[derive(Debug, Default)]
@@ -28,8 +30,8 @@ pub(crate) struct ReferringSessions {
     pub(crate) conns: BTreeSet<ConnId>,
     /// Where the next pass begins, if the last one did not visit all.
     next: Option<ConnId>,
-    /// The last pass has left recalled references, so the next does not wait for a tick.
-    pub(crate) is_recall_unfinished: bool,
+    /// Until then the passes do not wait for ticks, in monotonic microseconds.
+    pub(crate) polls_until_us: u64,
 }
 
 struct RecallPass<'a> {
@@ -76,9 +78,10 @@ pub(crate) fn copy_recalled(core: &mut Core, now: TurnTime) {
     let gated = core.peers.gated_responses.iter_mut().flatten().flat_map(|it| &mut it.pieces);
     let parts = core.ongoing.fan_outs.iter_mut().flat_map(|(_, it)| &mut it.response_pieces);
     proxies.chain(gated).chain(parts.flatten()).for_each(|piece| pass.visit(piece));
-    referring.is_recall_unfinished = pass.copied_bytes >= PASS_BYTES_MAX;
-    if referring.is_recall_unfinished {
-        referring.next = first;
+    if pass.copied_bytes > 0 {
+        (referring.next, referring.polls_until_us) = (first, now.mono_us + POLL_US);
+    }
+    if now.mono_us < referring.polls_until_us {
         core.ongoing.schedule_memory_retry(now);
     }
 }

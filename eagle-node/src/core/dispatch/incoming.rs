@@ -13,7 +13,7 @@ use crate::{
             table::{SessionTable, is_proxy},
         },
         metrics::stats::CoreStats,
-        rpc::moved_input::MovedInput,
+        rpc::outbox::MovedInput,
     },
     origin::{ConnId, TurnTime},
 };

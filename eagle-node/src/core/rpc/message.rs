@@ -86,7 +86,19 @@ impl RequestOutcome {
         Self::Pieces { pieces: pieces.into(), is_unreplicated }
     }
 
-    /// The length of the reply, if there is one.
+    /// Whether it is a reply in any form.
+    #[inline]
+    pub(crate) fn is_reply(&self) -> bool {
+        matches!(self, Self::Reply { .. } | Self::Unreplicated { .. } | Self::Pieces { .. })
+    }
+
+    /// Whether it is a reply that must wait for the replicas.
+    #[inline]
+    pub(crate) fn is_unreplicated(&self) -> bool {
+        matches!(self, Self::Unreplicated { .. } | Self::Pieces { is_unreplicated: true, .. })
+    }
+
+    /// The length of the reply, if it is in `response_bytes`.
     pub(crate) fn reply_len(&self) -> Option<usize> {
         match self {
             Self::Reply { len } | Self::Unreplicated { len } => Some(*len),

@@ -5,22 +5,13 @@
 
 use super::link::{MANY_ARGS, weighted_args};
 use crate::{
-    core::Core,
+    core::{Core, rpc::outbox::MovedInput},
     engine::request::{RequestContext, RequestId},
     origin::{ConnId, CoreId},
 };
 
 /// A shorter request is copied, which spares its session a new buffer.
 const MOVED_BYTES_MIN: usize = 32 << 10;
-
-/// The input buffer whose requests are running.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum MovedInput {
-    /// The address of the end of its bytes, and its capacity.
-    Offered { end: usize, capacity: usize },
-    /// A request in the outbox for this core refers to it.
-    Promised(CoreId),
-}
 
 impl MovedInput {
     /// Offers a buffer with this capacity, if it may have a long request.

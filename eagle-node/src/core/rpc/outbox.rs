@@ -23,7 +23,7 @@ use super::message::{PeerMessage, PeerResponse};
 use crate::{
     core::rpc::events::PeerEvents,
     engine::request::{RequestContext, RequestId, RequestKind},
-    origin::ConnId,
+    origin::{ConnId, CoreId},
     spares::SparePool,
 };
 
@@ -57,6 +57,15 @@ pub(crate) fn release_spares() {
 #[inline(never)]
 fn take_spare() -> Box<PeerMessage> {
     SPARES.with_borrow_mut(SparePool::take)
+}
+
+/// The input buffer whose requests are running ([`super::moved_input`]).
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MovedInput {
+    /// The address of the end of its bytes, and its capacity.
+    Offered { end: usize, capacity: usize },
+    /// A request in the outbox for this core refers to it.
+    Promised(CoreId),
 }
 
 /// The messages for another core.

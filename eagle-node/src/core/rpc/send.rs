@@ -164,11 +164,7 @@ impl Core {
         // If the reply exposes data that replicas may lack, it waits for them. The other core
         // flushed its changes before this response, so this core's next replication batch comes
         // after them.
-        let is_unreplicated = matches!(
-            outcome,
-            RequestOutcome::Unreplicated { .. }
-                | RequestOutcome::Pieces { is_unreplicated: true, .. }
-        );
+        let is_unreplicated = outcome.is_unreplicated();
         let is_demoted = is_unreplicated && self.is_demoted();
         if is_unreplicated && !self.engine.gate.replicas.is_on() {
             self.refresh_replica_gate();
@@ -183,9 +179,7 @@ impl Core {
         let replicas = &mut self.engine.gate.replicas;
         let gate = if is_unreplicated { replicas.require_position(level) } else { None };
         // A transaction must not wait for a reply that will never come.
-        let is_in_transaction = session.is_in_transaction();
-        let is_reply =
-            outcome.reply_len().is_some() || matches!(outcome, RequestOutcome::Pieces { .. });
+        let (is_in_transaction, is_reply) = (session.is_in_transaction(), outcome.is_reply());
         if is_in_transaction && !is_reply {
             session.replies.fill_slot(request, &[], None);
         }
@@ -195,11 +189,10 @@ impl Core {
             | RequestOutcome::Pieces { .. } => {
                 let spare = &mut self.sessions.spare_buffers;
                 session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
-                match outcome {
-                    RequestOutcome::Pieces { pieces, .. } => {
-                        session.replies.fill_pieces(request, pieces.into(), gate);
-                    }
-                    _ => session.replies.fill_slot(request, bytes, gate),
+                if let RequestOutcome::Pieces { pieces, .. } = outcome {
+                    session.replies.fill_pieces(request, pieces.into(), gate);
+                } else {
+                    session.replies.fill_slot(request, bytes, gate);
                 }
                 session.replies.count_errors(&mut self.metrics.stats);
                 if is_demoted && session.close_state != CloseState::Closed && !session.is_internal()

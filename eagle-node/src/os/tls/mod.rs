@@ -24,7 +24,7 @@ use rustls::{HandshakeKind, ServerConfig, ServerConnection};
 
 use crate::core::connection::replies::WriteProgress;
 
-/// The most sends of one call of [`TlsSession::write_slices`], so that other clients get their turn.
+/// The most sends of one call of [`TlsSession::write_slices`], so that others get their turn.
 const WRITES_PER_TURN: usize = 4;
 /// Bytes of plaintext encrypted for one send.
 const ENCRYPT_BYTES_MAX: usize = 64 << 10;

@@ -40,11 +40,7 @@ impl CoreLoop {
             return self.discard_input(conn, result, input, more);
         }
         let is_open = !connection.closing;
-        if connection.is_throttled && result.is_ok_and(|bytes| bytes < ring::INPUT_BUFFER_BYTES) {
-            // After the end of a long request, a multishot receive would take most of the next one.
-            connection.is_throttled =
-                connection.tls.is_none() && self.core.wants_in_place_receive(conn);
-        }
+        connection.update_throttle(result, || self.core.wants_in_place_receive(conn));
         match result {
             Ok(0) if is_open && connection.is_handshaking() => self.on_handshake_eof(conn),
             Ok(0) if is_open => {

@@ -37,7 +37,13 @@ const NODE_LAYERS: Layers = Layers {
         &["core::rpc"],
         &["core::notify::tables", "core::blocked::pause_state", "core::replication"],
         // These call each other through `Core`.
-        &["core", "core::rpc::gated", "core::rpc::send", "core::rpc::serve"],
+        &[
+            "core",
+            "core::rpc::gated",
+            "core::rpc::moved_input",
+            "core::rpc::send",
+            "core::rpc::serve",
+        ],
         &["command"],
         &["admin"],
         &["os"],

@@ -191,10 +191,18 @@ impl ReplyQueue {
         self.ready_piece_bytes > 0
     }
 
-    /// Takes all ready bytes of a session that has no socket.
+    /// Takes all ready bytes, gated or not.
     pub(crate) fn take_ready_pieces(&mut self) -> Vec<ReplyPiece> {
         self.rotate_out();
         self.ready_piece_bytes = 0;
+        if let Some(queued) = self.pieces.as_deref_mut().filter(|queued| queued.written > 0) {
+            let rest = queued.ready[0][mem::take(&mut queued.written)..].to_vec();
+            if let ReplyPiece::Shared(_) = queued.ready[0] {
+                queued.references -= 1;
+                queued.shared_bytes -= rest.len();
+            }
+            queued.ready[0] = ReplyPiece::Owned(rest);
+        }
         self.remove_pieces(|queued| mem::take(&mut queued.ready).into())
     }
 
