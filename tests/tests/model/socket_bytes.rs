@@ -92,7 +92,14 @@ fn random_requests(kind: u8, counters: usize, rng: &mut Rng) -> Vec<u8> {
         11 => "BLPOP|list0|list1|0.05".to_owned(),
         12 => format!("COPY|n{n}|copy{n}|REPLACE"),
         13 => format!("GET|n{n};GET|{{n{n}}}page"),
-        _ => "SORT_RO|ids|GET|n*".to_owned(),
+        14 => "SORT_RO|ids|GET|n*".to_owned(),
+        15 | 16 => {
+            let copy = "redis.call('SET', KEYS[2], v .. ('x'):rep(17000))";
+            script("INCR", copy, &format!("{{n{n}}}long"))
+        }
+        17 => format!("GET|{{n{n}}}long;GET|{{n{m}}}long"),
+        18 => format!("MGET|{{n{n}}}long|{{n{m}}}long"),
+        _ => format!("MULTI;GET|{{n{n}}}long;EXEC"),
     };
     lines.split(';').flat_map(encode_line).collect()
 }
@@ -199,14 +206,26 @@ impl JudgedNode {
 #[test]
 fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
     // The seed draws the pool, the sync mode, replicas, and the paths between the cores.
+    let checks = judge(0..120, 0..15);
+    assert!(checks > 300 || !eagle_tests::runs_all_seeds(), "{checks}");
+}
+
+#[test]
+fn no_long_value_shows_such_a_write() {
+    // Its bytes are sent from the log.
+    assert!(judge(0..8, 15..20) > 0 || !eagle_tests::runs_all_seeds());
+}
+
+/// Sends requests of these kinds. Returns how often a node has shown something new.
+fn judge(all_seeds: Range<u64>, kinds: Range<u8>) -> usize {
     let mut checks = 0;
-    for seed in seeds(0..120) {
+    for seed in seeds(all_seeds) {
         let rng = &mut Rng::with_seed(seed);
         let mut node = JudgedNode::new(seed, rng);
         let cores = node.sim.cores.len();
         let clients = [(); 5].map(|()| node.sim.connect(rng.usize(..cores)));
         // A few kinds on a few keys meet more often than all would.
-        let (kinds, counters) = ([(); 5].map(|()| rng.u8(..15)), rng.usize(1..=COUNTERS));
+        let (kinds, counters) = ([(); 5].map(|()| rng.u8(kinds.clone())), rng.usize(1..=COUNTERS));
         for _ in 0..200 {
             for _ in 0..rng.u8(..40).saturating_sub(36) {
                 let requests = random_requests(kinds[rng.usize(..kinds.len())], counters, rng);
@@ -231,5 +250,5 @@ fn no_byte_shows_a_write_that_a_crash_or_failover_loses() {
             }
         }
     }
-    assert!(checks > 300 || !eagle_tests::runs_all_seeds(), "{checks}");
+    checks
 }

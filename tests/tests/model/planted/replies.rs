@@ -30,4 +30,15 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         mutated: "false",
         found_by: SOCKET_BYTES,
     },
+    SourceMutation {
+        name: "early reply: only the end of a reply in pieces waits",
+        file: "eagle-node/src/core/connection/replies/pieces.rs",
+        original: "self.gate_at_end(gate);",
+        mutated: "",
+        found_by: DetectingTest {
+            file: "eagle-node/src/core/connection/replies/tests.rs",
+            target: "--package eagle-node --lib",
+            name: "core::connection::replies::tests::pieces_leave_when_their_copies_would",
+        },
+    },
 ];

@@ -4,6 +4,7 @@
 //! client sees at each limit.
 
 mod many_clients;
+mod stalled_readers;
 
 use std::io::{Read, Write};
 

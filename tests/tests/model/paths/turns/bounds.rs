@@ -92,6 +92,10 @@ impl MeasuredNode {
         });
         assert!(is_done, "{} has no reply", command.spec.name);
         sim.has_background_work = true;
+        if limits.string_bytes == NO_LIMITS.string_bytes {
+            // One turn has returned it all, but shards do not count what a reply refers to.
+            most[1] = most[1].max(sim.connection(self.client).received.len() as u64);
+        }
         let has_failed = sim.connection(self.client).received.starts_with(b"-");
         sim.clear_received(self.client);
         if command.spec.writes() {
