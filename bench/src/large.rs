@@ -2,6 +2,8 @@
 //! large value, how long that command takes, and how much memory it adds. All keys are on one
 //! shard.
 
+pub(crate) mod transfer;
+
 use std::thread;
 use std::time::{Duration, Instant};
 

@@ -79,6 +79,8 @@ enum BenchCommand {
     Steady(steady::SteadyArgs),
     /// Commands on very large values, and how long other clients wait
     Large(large::LargeArgs),
+    /// Long values, with and without TLS: CPU time per request
+    Transfer(large::transfer::TransferArgs),
     /// JSON documents: reading and setting fields, appending to arrays, and memory
     Documents(documents::DocumentsArgs),
     /// CPU time and written bytes of many commands and sizes, compared with Redis and Valkey
@@ -136,6 +138,7 @@ fn main() -> Result<()> {
         BenchCommand::Memory(arguments) => memory::run(&arguments),
         BenchCommand::Steady(arguments) => steady::run(&arguments),
         BenchCommand::Large(arguments) => large::run(&arguments),
+        BenchCommand::Transfer(arguments) => large::transfer::run(&arguments),
         BenchCommand::Documents(arguments) => documents::run(&arguments),
         BenchCommand::Workloads(arguments) => workloads::run(&arguments),
         BenchCommand::Regressions(arguments) => regressions::run(&arguments),

@@ -175,6 +175,20 @@ impl RequestList {
         requests
     }
 
+    /// MGET of ten keys at a time, whose values have this size.
+    pub(crate) fn mget(keys: &[u32], value_bytes: usize) -> Self {
+        let (array, bulk) = (format!("*{MSET_KEYS}\r\n"), format!("${value_bytes}\r\n"));
+        let length = array.len() + MSET_KEYS * (bulk.len() + value_bytes + 2);
+        let mut requests = Self::new(ExpectedReply::Fixed { length, head: (array + &bulk).into() });
+        for ten in keys.chunks_exact(MSET_KEYS) {
+            let names: Vec<Vec<u8>> = ten.iter().map(|number| key("key", *number)).collect();
+            let mut arguments: Vec<&[u8]> = vec![b"MGET"];
+            arguments.extend(names.iter().map(Vec::as_slice));
+            requests.push(&arguments);
+        }
+        requests
+    }
+
     /// INCR of each key.
     pub(crate) fn incr(keys: &[u32]) -> Self {
         let mut requests = Self::new(ExpectedReply::Integer);

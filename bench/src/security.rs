@@ -137,8 +137,8 @@ fn add_rows(
 }
 
 /// The TLS flags for the server, and the port and certificate for clients.
-struct TlsSetup {
-    arguments: Vec<String>,
+pub(crate) struct TlsSetup {
+    pub(crate) arguments: Vec<String>,
     tls_port: u16,
     certificate: CertificateDer<'static>,
     /// The directory of the certificate.
@@ -146,7 +146,7 @@ struct TlsSetup {
 }
 
 impl TlsSetup {
-    fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let dir = create_server_dir(None)?;
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])?;
         let [cert, key] =
@@ -159,6 +159,25 @@ impl TlsSetup {
         let files = ["--tls-cert-file".to_owned(), cert, "--tls-key-file".to_owned(), key];
         let arguments = arguments.into_iter().chain(files).collect();
         Ok(Self { arguments, tls_port, certificate: made.cert.der().clone(), _dir: dir })
+    }
+
+    /// Opens TLS connections.
+    pub(crate) fn generator(&self, connections: usize) -> Result<LoadGenerator> {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.certificate.clone())?;
+        let config =
+            Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        let tls = || {
+            let connection =
+                ClientConnection::new(config.clone(), ServerName::try_from("localhost")?)?;
+            let mut stream: StreamOwned<_, TcpStream> =
+                StreamOwned::new(connection, connect((Ipv4Addr::LOCALHOST, self.tls_port).into())?);
+            stream.conn.complete_io(&mut stream.sock).context("no handshake")?;
+            Ok(LoadStream::Tls(Box::new(stream)))
+        };
+        LoadGenerator::from_streams(
+            std::iter::repeat_with(tls).take(connections).collect::<Result<_>>()?,
+        )
     }
 
     fn generators(
@@ -180,23 +199,11 @@ impl TlsSetup {
             client.expect_ok(&["AUTH", name, PASSWORD])?;
             Ok(LoadStream::Plain(client.into_stream()))
         };
-        let mut roots = RootCertStore::empty();
-        roots.add(self.certificate.clone())?;
-        let config =
-            Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
-        let tls = || {
-            let connection =
-                ClientConnection::new(config.clone(), ServerName::try_from("localhost")?)?;
-            let mut stream: StreamOwned<_, TcpStream> =
-                StreamOwned::new(connection, connect((Ipv4Addr::LOCALHOST, self.tls_port).into())?);
-            stream.conn.complete_io(&mut stream.sock).context("no handshake")?;
-            Ok(LoadStream::Tls(Box::new(stream)))
-        };
         Ok([
             streams(&|| Ok(LoadStream::Plain(connect(server.address)?)))?,
             streams(&|| user("all"))?,
             streams(&|| user("some"))?,
-            streams(&tls)?,
+            self.generator(connections)?,
         ])
     }
 }
