@@ -95,7 +95,7 @@ pub(super) struct PinState {
     held: [VecDeque<(Range<u32>, Extent)>; 2],
     /// How many extents they have.
     held_counts: [usize; 2],
-    /// The owner may still read what has died in the current batch.
+    /// The owner may still read what has died in the current batch, until it opens an extent.
     pub(super) has_freed_in_batch: bool,
     /// If set, only [`Log::recall_readers`] recalls the views.
     defers_recall: bool,

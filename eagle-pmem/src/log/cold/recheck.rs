@@ -6,7 +6,7 @@
 use super::ExtentResidency;
 use crate::domain::PersistenceDomain;
 use crate::extent::ExtentId;
-use crate::log::Log;
+use crate::log::{Log, pin::ON_DISK};
 
 /// The pause between two rounds doubles between these bounds.
 const PAUSE_MS_MIN: u64 = 1_000;
@@ -55,6 +55,9 @@ impl Log {
     pub(super) fn on_readable_again(&mut self, id: ExtentId) {
         if self.is_extent_unreadable(id) {
             self.cold.set_residency(self.indexes_of(id), ExtentResidency::Cold);
+            if self.file.is_some() {
+                self.pins.set(&self.indexes_of(id), ON_DISK);
+            }
         }
         self.request_rescan(id);
     }

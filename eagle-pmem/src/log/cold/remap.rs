@@ -104,7 +104,7 @@ impl Log {
 
     /// Gives an extent that is being opened the pages of a freed one, whose place in the file is
     /// only reusable after two syncs. That saves faulting in and zeroing new pages. The old records
-    /// in them are invalid, as in any reused extent.
+    /// in them fail their checksums, which are seeded with offset and sequence number.
     pub(in crate::log) fn reuse_freed_pages(&mut self, opened: u32) -> bool {
         let freed = self.durability.as_ref().and_then(|sync| sync.freed_extents.with_spare_pages());
         let is_moved = freed.is_some_and(|freed| {
@@ -268,6 +268,7 @@ mod tests {
                 log.read(unfilled).value()[VALUE_BYTES / 2]
             });
             assert_eq!(found, [u8::from(moves), 0, 0]);
+            log.pins.has_freed_in_batch = true;
             assert_eq!(log.read(unwritten).value(), [3; VALUE_BYTES]);
             assert_eq!(*pinned.unwrap(), [2; VALUE_BYTES]);
             sync(&mut log);

@@ -64,6 +64,8 @@ impl Log {
 
     /// Starts the use of a run that was just opened.
     pub(in crate::log) fn begin_use(&mut self, run: &Range<u32>) {
+        // It may take the pages of an extent that was freed in this batch.
+        self.pins.has_freed_in_batch = false;
         self.pins.clear(run, POISONED | RECALLED | ON_DISK);
         self.assert_allowed(ExtentChange::Overwrite, &self.byte_range(run));
     }

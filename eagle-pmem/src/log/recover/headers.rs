@@ -423,7 +423,11 @@ impl Log {
     pub(in crate::log) fn invalidate_if_free(&mut self, id: ExtentId) {
         // The file was cut short. Without this header, each start would report the loss again.
         while id.index() >= self.extents.len() {
-            if self.add_extent().is_none() {
+            let is_added = match self.domain.is_dax() {
+                true => self.grow_now(id.index() + 1 - self.extents.len()),
+                false => self.add_extent().is_some(),
+            };
+            if !is_added {
                 return;
             }
         }
