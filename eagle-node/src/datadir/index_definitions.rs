@@ -214,7 +214,11 @@ pub(crate) fn recover_flush(
     if own.call_for_line(&[b"DBSIZE"])? == ":0" {
         let reply = own.call_for_line(&[b"FLUSHDB"])?;
         if let Some(line) = reply.strip_prefix('-') {
-            return Err(format!("An interrupted flush cannot be completed: {line}").into());
+            if shared.integrity.has_storage_failed.load(Ordering::Acquire) {
+                return Err(format!("An interrupted flush cannot be completed: {line}").into());
+            }
+            // A full disk must not stop a start.
+            tracing::warn!("An interrupted flush may leave empty indexes: {line}");
         }
     }
     store(shared, &|path| file_ops::remove(&path.with_file_name(FLUSH_MARKER)))?;

@@ -400,9 +400,10 @@ impl SnapshotWriter {
         let [final_path, alias] = snapshot_paths(config);
         let temp = install::temp_path(&final_path);
         // After a move, the likely reader is the server from which the folder has come.
-        let target = config
-            .rdb_target()
-            .or_else(|| RdbTarget::of_snapshot(File::open(loadable_files(config).first()?).ok()?));
+        let inherited =
+            || RdbTarget::of_snapshot(File::open(loadable_files(config).first()?).ok()?);
+        // Later snapshots inherit it from this one, so one failed read must not lose it.
+        let target = config.rdb_target().or_else(inherited).or_else(inherited);
         let written = File::create(&temp).and_then(|file| {
             let of_alias = || file_ops::retry(|| fs::metadata(&alias)).ok();
             if let Some(replaced) = file_ops::metadata(&final_path)?.or_else(of_alias) {

@@ -148,7 +148,13 @@ pub(crate) fn may_share_dir(config: &Config) -> bool {
 
 /// Whether the node's directory has a file that a start without pools might load.
 pub(crate) fn has_loadable_files(config: &Config) -> Result<bool, ImportError> {
-    let mut sources = all_sources(config);
+    // The AOF of another user's Redis, which this server was told to ignore.
+    let is_ignored = |error: &ImportError| {
+        config.appendonly == Some(false)
+            && matches!(error, ImportError::Unreadable { path, error }
+                if file_ops::is_read_only(error) && !snapshot_paths(config).contains(path))
+    };
+    let mut sources = all_sources(config).filter(|source| !source.as_ref().is_err_and(is_ignored));
     let first =
         sources.find(|source| source.as_ref().err().is_none_or(ImportError::may_be_transient));
     Ok(first.transpose()?.is_some())
@@ -266,7 +272,8 @@ fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {
         Ok(_) => Err(ImportError::MissingManifest { path: manifest }),
         Err(error)
             if is_absent(&error)
-                && fs::symlink_metadata(&aof_dir).is_err_and(|it| is_absent(&it)) =>
+                && file_ops::optional(fs::symlink_metadata(&aof_dir))
+                    .is_ok_and(|found| found.is_none_or(|it| !it.is_symlink())) =>
         {
             Ok(None)
         }

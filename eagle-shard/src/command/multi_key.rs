@@ -102,7 +102,7 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let source = sources::find(shard, call, index, key);
         match (source.string(), source) {
             (Ok(Some(string)), KeySource::Stored(owner, _)) => {
-                string.write_stored(owner, &mut call.reply)
+                string.write_stored(owner, &mut call.reply);
             }
             (Ok(Some(string)), _) => string.write_bulk(&mut call.reply),
             _ => call.reply.null(),

@@ -63,7 +63,11 @@ pub(super) fn list_files(
 
 fn entries(dir: &Path) -> Result<Vec<DirEntry>, BackupError> {
     let entries = file_ops::optional(fs::read_dir(dir).and_then(Iterator::collect));
-    entries.map(Option::unwrap_or_default).map_err(|error| store_error(dir, &error))
+    let mut entries: Vec<DirEntry> =
+        entries.map_err(|error| store_error(dir, &error))?.unwrap_or_default();
+    // The root of a volume has this folder, which only root may read.
+    entries.retain(|entry| entry.file_name() != "lost+found");
+    Ok(entries)
 }
 
 fn store_error(path: &Path, error: &io::Error) -> BackupError {

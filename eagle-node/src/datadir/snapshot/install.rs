@@ -130,8 +130,12 @@ pub(super) fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::R
     preserve_unless_own(alias, is_known)?;
     let temp = alias_temp_path(alias);
     // A leftover is a link to an older snapshot, which a copy would overwrite.
-    let linked = file_ops::unlink(&temp).and_then(|()| link_or_copy(newest, &temp));
-    if let Err(error) = linked.and_then(|()| fs::rename(&temp, alias)) {
+    let replace = || {
+        file_ops::unlink(&temp)?;
+        link_or_copy(newest, &temp)?;
+        fs::rename(&temp, alias)
+    };
+    if let Err(error) = file_ops::retry(replace) {
         let _ = fs::remove_file(&temp);
         tracing::warn!(
             "The snapshot is only in snapshot-dir, not at '{}': {error}",

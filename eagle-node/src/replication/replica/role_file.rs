@@ -115,9 +115,12 @@ pub(super) fn request_role(
     }
     match write(&config, primary) {
         Ok(()) => {}
-        // Its start has warned that it can keep nothing there.
-        Err(error) if config.pool == PoolMode::None && file_ops::is_read_only(&error) => {
-            log_unsaved(&config, &error)
+        // It can keep nothing in a folder that is read-only or gone.
+        Err(error)
+            if config.pool == PoolMode::None
+                && (file_ops::is_read_only(&error) || file_ops::is_absent(&error)) =>
+        {
+            log_unsaved(&config, &error);
         }
         Err(error) => {
             tracing::error!("{}: {error}. The role is not changed", path_in(&config).display());
