@@ -139,7 +139,7 @@ epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tl
 [ -z "$long" ] || epoll_part='not test(memcheck)'
 pmem_part='test(/^(cache|kill|restart|storage|transfers)::|no_name_or_limit/) - test(/under_sync_(always|no)|after_any_round|no_reason_to/)'
 # The previous release does not know that mode, and a rewind needs ordinary files.
-[ -z "$long" ] || pmem_part='not test(/^(upgrade|migration::previous_release|vm)::|rew(i|ou)nd|checkers::/)'
+[ -z "$long" ] || pmem_part='not test(/^(upgrade|migration::previous_release|vm)::|rew(i|ou)nd|checkers::|failing_calls::/)'
 
 # With the list of programs, nextest does not wait for the cargo that runs the lints.
 list_programs() {

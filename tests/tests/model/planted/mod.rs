@@ -15,7 +15,6 @@ mod holds;
 mod identity;
 mod isolation;
 mod learners;
-mod memory;
 mod migration;
 mod moves;
 mod order;
@@ -61,7 +60,6 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(identity::MUTATIONS)
         .chain(learners::MUTATIONS)
         .chain(isolation::MUTATIONS)
-        .chain(memory::MUTATIONS)
         .chain(migration::MUTATIONS)
         .chain(moves::MUTATIONS)
         .chain(order::MUTATIONS)

@@ -91,7 +91,7 @@ impl Core {
                 self.store_definitions(index, state, 1);
             }
             FlushStep::Committing | FlushStep::Storing { .. } => {
-                self.conclude_transaction(index, *state, now)
+                self.conclude_transaction(index, *state, now);
             }
         }
     }
