@@ -111,14 +111,20 @@ spec:
               value: $(POD_NAME).{{ $name }}-nodes.$(POD_NAMESPACE).svc
             # Voters and replicas are spread over zones and machines.
             {{- /* Earlier versions do not copy the zone of a machine to its pods. */}}
-            {{- if semverCompare ">=1.35-0" .Capabilities.KubeVersion.Version }}
+            {{- $hasZone := semverCompare ">=1.35-0" .Capabilities.KubeVersion.Version }}
+            {{- /* These releases do not start with cluster-machine. */}}
+            {{- $isOld := regexMatch "^v?0[.][1-3]([.-]|$)" (toString .Values.image.tag) }}
+            {{- if $isOld }}{{ $hasZone = and $hasZone .Values.spread.zones }}{{ end }}
+            {{- if $hasZone }}
             - name: EAGLE_CONF_CLUSTER_ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             {{- end }}
-            - name: EAGLE_CONF_CLUSTER_MACHINE
+            {{- if not (and $isOld $hasZone) }}
+            - name: EAGLE_CONF_CLUSTER_{{ ternary "ZONE" "MACHINE" $isOld }}
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
+            {{- end }}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}

@@ -63,6 +63,9 @@ enum ClusterAction {
         /// Moves no replica, and changes no primary.
         #[arg(long)]
         keep_roles: bool,
+        /// Exchanges even the only replica of a primary that has keys.
+        #[arg(long, conflicts_with = "keep_roles")]
+        allow_single_copy: bool,
         #[command(flatten)]
         server: ServerArgs,
     },
@@ -102,11 +105,11 @@ pub(super) fn run(ClusterArgs { action, json }: ClusterArgs) -> ToolResult {
             let (client, status) = NodeClient::connect(&server)?;
             Ok(format_status(&status, &client.releases(&status), json))
         }
-        ClusterAction::Rebalance { by, keep_roles, server } => {
+        ClusterAction::Rebalance { by, keep_roles, allow_single_copy, server } => {
             let client = NodeClient::for_change(&server)?;
             client.rebalance(by, None)?;
             if !keep_roles {
-                client.improve_placement()?;
+                client.improve_placement(allow_single_copy)?;
             }
             client.slot_counts()
         }

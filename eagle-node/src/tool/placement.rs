@@ -20,20 +20,42 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a step may take to appear in the topology, and a link to come up.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long members may take to get in sync before the first step.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl NodeClient {
     /// Takes all steps, and prints the warnings that remain.
-    pub(super) fn improve_placement(&self) -> Result<(), ToolError> {
-        let mut status = self.status(&self.address)?;
-        if self.next_step(&status)?.is_some() {
-            status = self.await_members()?;
-            while let Some(step) = self.next_step(&status)? {
-                self.take_step(&status.topology, step)?;
-                status = self.await_members()?;
-            }
+    pub(super) fn improve_placement(&self, allows_single_copy: bool) -> Result<(), ToolError> {
+        let mut has_begun = false;
+        match self.take_steps(allows_single_copy, &mut has_begun) {
+            // A script that balances slots needs neither a client login nor all replicas.
+            Err(error) if !has_begun => print_diagnostic(&error.message),
+            result => result?,
         }
+        let status = self.status(&self.address)?;
         for warning in status.topology.placement_warnings(&status.voters) {
             print_diagnostic(&warning);
+        }
+        Ok(())
+    }
+
+    fn take_steps(&self, allows_single_copy: bool, has_begun: &mut bool) -> Result<(), ToolError> {
+        if self.next_step(&self.status(&self.address)?)?.is_none() {
+            return Ok(());
+        }
+        let mut status = self.await_members(FIRST_SYNC_TIMEOUT)?;
+        while let Some(step) = self.next_step(&status)? {
+            if !allows_single_copy && self.leaves_single_copy(&status.topology, step)? {
+                print_diagnostic(
+                    "The placement stays, because a primary would have the only copy of its keys \
+                     during an exchange. Add replicas, or use --allow-single-copy.",
+                );
+                break;
+            }
+            self.take_step(&status.topology, step)?;
+            *has_begun = true;
+            // A full sync may take any time.
+            status = self.await_members(Duration::MAX)?;
         }
         Ok(())
     }
@@ -50,8 +72,9 @@ impl NodeClient {
         Ok(status.topology.plan_placement(&|node| pinned.contains(&node)))
     }
 
-    /// Waits until all members are reachable and in sync. A full sync may take any time.
-    fn await_members(&self) -> Result<ClusterStatus, ToolError> {
+    /// Waits until all members are reachable and in sync.
+    fn await_members(&self, timeout: Duration) -> Result<ClusterStatus, ToolError> {
+        let start = Instant::now();
         let (mut reached_at, mut reported) = (Instant::now(), None);
         loop {
             let status = self.status(&self.address)?;
@@ -62,6 +85,11 @@ impl NodeClient {
                 .find(|node| status.unreachable.contains_key(node));
             match (unreachable, topology.member_out_of_sync()) {
                 (None, None) => return Ok(status),
+                (None, Some(node)) if start.elapsed() > timeout => {
+                    return Err(ToolError::refused(format!(
+                        "The slots are balanced, but no role changes while {node} is not in sync."
+                    )));
+                }
                 (None, Some(node)) => {
                     reached_at = Instant::now();
                     if reported.replace(node) != Some(node) {
@@ -107,6 +135,18 @@ impl NodeClient {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Whether a step takes the last replica from a primary that has keys.
+    fn leaves_single_copy(
+        &self,
+        topology: &Topology,
+        step: PlacementStep,
+    ) -> Result<bool, ToolError> {
+        let PlacementStep::Move { node, .. } = step else { return Ok(false) };
+        let group = topology.group_of(node).expect("each node has a group");
+        Ok(topology.sync_replicas(group).count() == 1
+            && self.command(topology, group.primary, &["INFO", "keyspace"])?.contains("keys="))
     }
 
     /// Checks that a replica's primary responds, and accepts writes without that replica.

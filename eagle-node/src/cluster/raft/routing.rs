@@ -72,11 +72,11 @@ impl RouteTable {
     ) -> RouteChoice {
         let is_fresh = |at: Option<u64>| at.is_some_and(|at| now - at < SILENT_TICKS);
         let route = self.routes.get(&to);
+        let forwarded = route.and_then(|route| route.forwarded).filter(|(via, at)| {
+            // A forgotten node forwards nothing.
+            is_fresh(Some(*at)) && others.binary_search(via).is_ok()
+        });
         if is_response {
-            let forwarded = route.and_then(|route| route.forwarded).filter(|(via, at)| {
-                // A forgotten node forwards nothing.
-                is_fresh(Some(*at)) && others.binary_search(via).is_ok()
-            });
             let is_direct =
                 forwarded.is_none() || is_fresh(route.and_then(|route| route.direct_at));
             return RouteChoice { is_direct, via: forwarded.map(|(via, _)| via) };
@@ -89,7 +89,9 @@ impl RouteTable {
         let mut others = after.iter().chain(before).copied().filter(|other| *other != to);
         let responds =
             |other: &u64| is_fresh(self.routes.get(other).and_then(|route| route.response_at));
-        let via = others.clone().find(responds).or_else(|| others.next());
+        // A detour that works is kept: many members may be cut off too, and no grant is resent.
+        let proven = forwarded.map(|(via, _)| via).filter(responds);
+        let via = proven.or_else(|| others.clone().find(responds)).or_else(|| others.next());
         RouteChoice { is_direct: true, via }
     }
 }

@@ -1,4 +1,4 @@
-//! The mutations of the rule for the readers of a log.
+//! The mutations of the rule for the readers of a log, and another read of freed memory.
 
 use super::errors::{DetectingTest, SourceMutation};
 

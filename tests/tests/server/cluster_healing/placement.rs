@@ -162,7 +162,8 @@ fn rebalance_spreads_groups_that_share_a_machine() {
     assert!(status(&cluster, 0).contains("zone or host: no"));
 
     let port = cluster.port(0).to_string();
-    let rebalance = || run_eagledb(&["cluster", "rebalance", "-h", "127.0.0.1", "-p", &port]);
+    let args = ["cluster", "rebalance", "--allow-single-copy", "-h", "127.0.0.1", "-p", &port];
+    let rebalance = || run_eagledb(&args);
     expect_ok(&cluster, 0, "CONFIG SET min-replicas-to-write 1");
     wait_until(&cluster, "it refuses", || rebalance().1.contains("would refuse writes"));
     expect_ok(&cluster, 0, "CONFIG SET min-replicas-to-write 0");
