@@ -632,6 +632,7 @@ impl Core {
     }
 
     /// Queues a request between `MULTI` and `EXEC`, if it is allowed there.
+    #[inline(never)]
     fn queue_or_refuse(
         &mut self,
         session: &mut Session,

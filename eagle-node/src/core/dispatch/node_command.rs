@@ -23,6 +23,7 @@ use crate::{
 
 impl Core {
     /// Runs the handler of a node command, and queues its reply or starts its further steps.
+    #[inline(never)]
     pub(super) fn run_node_command(
         &mut self,
         session: &mut Session,

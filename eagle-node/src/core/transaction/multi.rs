@@ -252,6 +252,7 @@ impl Core {
     }
 
     /// `EXEC`: starts the queued requests.
+    #[inline(never)]
     pub(crate) fn execute_transaction(
         &mut self,
         session: &mut Session,

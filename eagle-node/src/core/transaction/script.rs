@@ -271,6 +271,7 @@ impl Core {
     }
 
     /// `EVAL`, `FCALL` and their variants: locks the keys, then runs the script.
+    #[inline(never)]
     pub(crate) fn dispatch_script(
         &mut self,
         session: &mut Session,
