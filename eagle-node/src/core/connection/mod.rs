@@ -513,7 +513,7 @@ impl Session {
     /// Bytes of its replies that are shared, and so are not part of [`Self::memory`].
     #[inline]
     pub(crate) fn shared_reply_bytes(&self) -> usize {
-        self.script.as_ref().map_or(&self.replies, |script| &script.client_replies).shared_bytes()
+        self.script.as_ref().map_or(&self.replies, |script| &script.client_replies).referred_bytes()
     }
 
     /// All memory attributed to it, in bytes (`tot-mem`).

@@ -419,6 +419,7 @@ impl Core {
                 fan_out.response_pieces[part as usize] = pieces.into();
             }
             RequestOutcome::Pieces { pieces, .. } => {
+                owned_bytes = pieces::total_len(&pieces);
                 fan_out.responses[part as usize] = pieces::concat(pieces.into());
             }
             RequestOutcome::Failed => fan_out.failure = Some(FanOutFailure::NotDurable),

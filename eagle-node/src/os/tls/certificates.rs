@@ -150,6 +150,8 @@ struct TrustedCerts {
     allowed: Vec<CertificateDer<'static>>,
     /// Those whose trust settings exclude this kind of peer.
     rejected: Vec<CertificateDer<'static>>,
+    /// The allowed ones with `CA:FALSE`, which webpki ignores in a root.
+    end_entities: Vec<CertificateDer<'static>>,
 }
 
 impl TrustedCerts {
@@ -159,6 +161,13 @@ impl TrustedCerts {
         certificate: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
     ) -> Result<(), CertificateError> {
+        for presented in chain.iter().map(|it| &it[..]).chain([&certificate[..]]) {
+            if self.end_entities.iter().any(|it| has_issued(it, presented))
+                && !self.allowed.iter().any(|it| it[..] == certificate[..])
+            {
+                return Err(CertificateError::UnknownIssuer);
+            }
+        }
         // The signed part is compared, because anyone can derive a second valid ECDSA signature.
         fn signed_part<'a>(der: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
             CertificateFields::parse(der).map(|fields| fields.signed)
@@ -471,19 +480,37 @@ fn roots(
 ) -> Result<(DirectiveFiles, RootCertStore, TrustedCerts), TlsError> {
     let files = authority_files(tls)?;
     let (mut roots, mut allowed, mut rejected) = (RootCertStore::empty(), Vec::new(), Vec::new());
+    let mut all: Vec<(&'static str, String, PemCertificate)> = Vec::new();
     for (directive, file) in &files {
-        for certificate in certificates(directive, file)? {
-            if !certificate.allows(usage) {
-                rejected.push(certificate.der);
-                continue;
-            }
-            allowed.push(certificate.der.clone());
-            roots.add(certificate.der).map_err(|error| {
-                tls_error(directive, format!("A certificate of '{file}' is no authority: {error}."))
-            })?;
-        }
+        let found = certificates(directive, file)?;
+        all.extend(found.into_iter().map(|it| (*directive, file.to_string(), it)));
     }
-    Ok((files, roots, TrustedCerts { allowed, rejected }))
+    // Each becomes a root, so an intermediate must inherit the rejection of its issuer.
+    while let Some(at) = all.iter().position(|(.., it)| {
+        let is_above = |other: &CertificateDer<'_>| {
+            other[..] == it.der[..] || !it.has_own_trust() && has_issued(other, &it.der)
+        };
+        !it.allows(usage) || rejected.iter().any(is_above)
+    }) {
+        rejected.push(all.remove(at).2.der);
+    }
+    let mut end_entities = Vec::new();
+    for (directive, file, certificate) in all {
+        if CertificateFields::parse(&certificate.der).is_some_and(|it| it.is_end_entity()) {
+            end_entities.push(certificate.der.clone());
+        }
+        allowed.push(certificate.der.clone());
+        roots.add(certificate.der).map_err(|error| {
+            tls_error(directive, format!("A certificate of '{file}' is no authority: {error}."))
+        })?;
+    }
+    Ok((files, roots, TrustedCerts { allowed, rejected, end_entities }))
+}
+
+fn has_issued(issuer: &[u8], certificate: &[u8]) -> bool {
+    let algorithms = provider().signature_verification_algorithms.all;
+    let both = CertificateFields::parse(issuer).zip(CertificateFields::parse(certificate));
+    both.is_some_and(|(by, own)| own.issuer == by.subject && own.is_signed_by(&by, algorithms))
 }
 
 /// The certificates in those files of CAs that are usable.

@@ -17,6 +17,9 @@ const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ANY_USAGE: &[u8] = &[0x55, 29, 37, 0];
 pub(super) const SERVER_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 1];
 pub(super) const CLIENT_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
+/// The DER tag of a certificate's extensions, and the identifier of one of them.
+const EXTENSIONS_TAG: u8 = 0xa3;
+const BASIC_CONSTRAINTS: &[u8] = &[0x55, 29, 19];
 
 /// Reads a PEM file, and rewrites what only OpenSSL understands: byte order marks, of which
 /// concatenated files have several, and other labels for certificates.
@@ -46,6 +49,12 @@ impl PemCertificate {
             Self { der: der.to_vec().into(), trust_settings: rest.to_vec() }
         };
         CertificateDer::pem_slice_iter(text).map(|block| block.map(split)).collect()
+    }
+
+    /// Whether it lists trusted usages, and so does not depend on its issuer's settings.
+    pub(super) fn has_own_trust(&self) -> bool {
+        let mut lists = elements(&self.trust_settings).flat_map(|(_, all)| elements(all));
+        lists.any(|(tag, _)| tag == SEQUENCE_TAG)
     }
 
     /// Whether its trust settings allow a usage. Malformed ones allow none.
@@ -94,6 +103,18 @@ impl<'a> CertificateFields<'a> {
             signed,
             signature_algorithm: algorithm?,
             signature: contents(trailer).nth(1)?.get(1..)?,
+        })
+    }
+
+    /// Whether its basic constraints say `CA:FALSE`.
+    pub(super) fn is_end_entity(&self) -> bool {
+        let children = |(_, contents): (u8, &'a [u8])| elements(contents);
+        let field = elements(self.signed).flat_map(children).filter(|it| it.0 == EXTENSIONS_TAG);
+        field.flat_map(children).flat_map(children).any(|extension| {
+            let value = children(extension).last().into_iter();
+            // A boolean has the tag 1.
+            children(extension).next().is_some_and(|(_, id)| id == BASIC_CONSTRAINTS)
+                && !matches!(value.flat_map(children).flat_map(children).next(), Some((1, [1..])))
         })
     }
 

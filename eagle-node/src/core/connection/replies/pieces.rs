@@ -256,6 +256,15 @@ impl ReplyQueue {
         self.pieces.as_ref().map_or(0, |queued| queued.shared_bytes.min(EXEMPT_BYTES_MAX))
     }
 
+    /// The same with the sent part of the first piece, which is freed only with its last byte.
+    #[inline]
+    pub(crate) fn referred_bytes(&self) -> usize {
+        self.pieces.as_ref().map_or(0, |queued| match queued.ready.front() {
+            Some(ReplyPiece::Shared(_)) => self.shared_bytes() + queued.written,
+            _ => self.shared_bytes(),
+        })
+    }
+
     /// All pieces. A shared one may be replaced by another with the same bytes.
     pub(crate) fn pieces_mut(&mut self) -> impl Iterator<Item = &mut ReplyPiece> {
         self.pieces.iter_mut().flat_map(|queued| {
