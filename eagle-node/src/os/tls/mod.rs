@@ -124,6 +124,8 @@ impl TlsSession {
         let mut has_eof = false;
         while !bytes.is_empty() && !has_eof {
             self.connection.read_tls(&mut bytes)?;
+            // rustls takes 4 KiB at a time, and moves its buffer each time that it is processed.
+            while !bytes.is_empty() && matches!(self.connection.read_tls(&mut bytes), Ok(1..)) {}
             let state = self.connection.process_new_packets().map_err(io::Error::other)?;
             let mut reader = self.connection.reader();
             while let Ok(record @ [_, ..]) = reader.fill_buf() {

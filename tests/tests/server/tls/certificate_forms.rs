@@ -50,6 +50,10 @@ const REFUSED: &[&str] = &[
     "root; leaves; trust ca -addtrust serverAuth; new other; cat other.crt >>ca.crt",
     "root; leaves; sign lower ca TRUE; sign client lower FALSE; cat lower.crt >>client.crt
      trust lower -addreject anyExtendedKeyUsage; cat lower.crt >>ca.crt",
+    "root; leaves; sign lower ca TRUE; sign client lower FALSE; trust ca -addreject clientAuth
+     new other; cat lower.crt other.crt >>ca.crt",
+    // A pinned certificate is no CA.
+    "root; leaves; sign pinned ca FALSE; sign client pinned FALSE; cat pinned.crt >>ca.crt",
 ];
 
 struct CertificateFiles(TempDir);
