@@ -114,7 +114,10 @@ impl<'a> CertificateFields<'a> {
             let value = children(extension).last().into_iter();
             // A boolean has the tag 1.
             children(extension).next().is_some_and(|(_, id)| id == BASIC_CONSTRAINTS)
-                && !matches!(value.flat_map(children).flat_map(children).next(), Some((1, [1..])))
+                && !matches!(
+                    value.flat_map(children).flat_map(children).next(),
+                    Some((1, [1..=255]))
+                )
         })
     }
 
