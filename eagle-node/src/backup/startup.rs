@@ -56,11 +56,11 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
         }
     }
     let unreadable = |error: ImportError| StartError::Import(error.to_string());
-    let is_empty = contents::inspect(config)?.pools == PoolUse::None
-        && !has_import_marker(dir).map_err(unreadable)?
-        && !has_loadable_files(config).map_err(unreadable)?
-        && !(cluster.has_control_plane() && on_file(&dir.join(&cluster.file), file_ops::exists)?);
-    if !(is_empty || is_founder) || cluster.is_witness || !config.replica.primary.is_empty() {
+    let has_data = contents::inspect(config)?.pools != PoolUse::None
+        || has_import_marker(dir).map_err(unreadable)?
+        || has_loadable_files(config).map_err(unreadable)?
+        || cluster.has_control_plane() && on_file(&dir.join(&cluster.file), file_ops::exists)?;
+    if has_data && !is_founder || cluster.is_witness || !config.replica.primary.is_empty() {
         return Ok(false);
     }
     if restored_aof(config).map_err(unreadable)?.is_some() {

@@ -141,21 +141,26 @@ pub fn row_count() -> usize {
 }
 
 /// Looks up a request's command by its first argument or, for a container, its first two.
-#[inline]
+#[inline(always)]
 #[must_use]
 pub fn find(args: Args<'_>) -> FoundCommand {
+    match args.get(0).and_then(row_by_name) {
+        Some(row) if row.subcommands.is_empty() => FoundCommand::Command(row),
+        Some(row) => resolve_subcommand(row, args),
+        None => FoundCommand::Unknown,
+    }
+}
+
+/// As the only caller of the hash lookup, it has that inlined.
+#[inline(never)]
+fn row_by_name(name: &[u8]) -> Option<&'static CommandRow> {
     let table = &*TABLE;
-    let Some(row) =
-        args.get(0).and_then(|name| table.lookup.position(name)).map(|index| &table.rows[index])
-    else {
-        return FoundCommand::Unknown;
-    };
-    resolve_subcommand(row, args)
+    Some(&table.rows[table.lookup.position(name)?])
 }
 
 /// Looks up a command by its name or, for a container, by its name and first argument.
 pub(crate) fn find_by_name(name: &[u8], first: Option<&[u8]>) -> Option<&'static CommandRow> {
-    let row = &TABLE.rows[TABLE.lookup.position(name)?];
+    let row = row_by_name(name)?;
     if row.subcommands.is_empty() { Some(row) } else { row.subcommand(first?) }
 }
 

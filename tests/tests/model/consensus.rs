@@ -407,7 +407,7 @@ fn remove_and_rejoin(sim: &mut SimCluster, nodes: usize, way: u64) -> Result<(),
     match way {
         0 | 1 => sim.propose(node, 2, ClusterChange::Reset { is_hard: way == 1 })?,
         2 => {
-            sim.propose(other, 2, ClusterChange::Propose(TopologyEntry::NodeForget { node: id }))?
+            sim.propose(other, 2, ClusterChange::Propose(TopologyEntry::NodeForget { node: id }))?;
         }
         // For so long that it loses its vote.
         _ => sim.stop(node, 250),

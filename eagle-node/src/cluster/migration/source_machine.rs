@@ -36,6 +36,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Something that the driver must do. Unless noted, its result is [`SourceEvent::Done`] or
 /// [`SourceEvent::Failed`].
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "actions are rare, and none is stored")]
 pub enum SourceAction {
     /// Wait for this long.
     Sleep(Duration),

@@ -33,6 +33,7 @@ use crate::topology::{GroupId, SlotSet, TopologyEntry};
 /// Something that the driver must do. Unless noted, its result is [`TargetEvent::Done`] or
 /// [`TargetEvent::Failed`].
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "actions are rare, and none is stored")]
 pub enum TargetAction {
     /// Wait for this long, or until a request arrives.
     Sleep(Duration),

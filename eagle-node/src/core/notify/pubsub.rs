@@ -298,7 +298,7 @@ impl Core {
                 (bytes, None) => session.send_push(bytes),
                 _ if session.close_state == CloseState::Closed => {}
                 (_, Some(pieces)) => {
-                    session.client_replies().push_pieces(pieces.clone(), is_blocked)
+                    session.client_replies().push_pieces(pieces.clone(), is_blocked);
                 }
             }
             let unsent = session.unsent_bytes();

@@ -273,7 +273,9 @@ impl Core {
         if let Some(clients) = self.ongoing.tracking.keys.swap_remove(change.key) {
             self.invalidate_for_clients(change.key, &clients, writer);
         }
-        if !self.shared.bcast_prefixes.may_match(change.key) {
+        if self.ongoing.keyspace_events.bcast_cores.cores().is_empty()
+            || !self.shared.bcast_prefixes.may_match(change.key)
+        {
             return;
         }
         for at in 0..self.ongoing.keyspace_events.bcast_cores.cores().len() {

@@ -452,7 +452,7 @@ impl Core {
                 });
             }
             Ok(_) => {
-                self.respond_after_offload(core, request_id, RequestOutcome::pieces(pieces, false))
+                self.respond_after_offload(core, request_id, RequestOutcome::pieces(pieces, false));
             }
         }
     }

@@ -413,7 +413,7 @@ impl Core {
         let waiter = ReportRequest { from, conn, request_id, request_bytes };
         match report.payload {
             ReportPayload::WhenPublished(kind) => {
-                self.publish_in_order(kind, (args, request.published.clone()), waiter)
+                self.publish_in_order(kind, (args, request.published.clone()), waiter);
             }
             ReportPayload::WhenQuiescent => {
                 self.ongoing.pause.quiescence_waiters.push(waiter);

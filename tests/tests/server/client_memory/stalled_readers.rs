@@ -160,7 +160,7 @@ impl ReadServer {
                 self.set_all();
             }
             6 if has_file => {
-                self.admin.run_pipeline(["DEBUG COLD ALL", "GET k5", "DEBUG COLD OFF"])
+                self.admin.run_pipeline(["DEBUG COLD ALL", "GET k5", "DEBUG COLD OFF"]);
             }
             7 => _ = self.move_readers(shards - 1),
             // Freed extents are used again.
@@ -197,7 +197,6 @@ impl ReadServer {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "it names the seed of a failure")]
 fn a_stalled_reader_gets_the_value_as_it_was() {
     // Over a Unix socket, TCP and TLS. The seed selects the backend, the pool and the paths.
     for seed in first_seeds(4, 0..24) {

@@ -43,7 +43,7 @@ const STANDALONE: &[Scenario] = &[
     ("sync primary", |trial| standalone::full_sync(trial, 1)),
     ("promote", |trial| standalone::promote(trial, "REPLICAOF NO ONE")),
     ("promote in EXEC", |trial| {
-        standalone::promote(trial, "MULTI; REPLICAOF NO ONE; DBSIZE; EXEC")
+        standalone::promote(trial, "MULTI; REPLICAOF NO ONE; DBSIZE; EXEC");
     }),
 ];
 const BACKUPS: &[Scenario] = &[
