@@ -124,17 +124,21 @@ fn a_reused_extent_never_shows_its_old_records() {
 
 #[test]
 fn a_failed_read_fails_its_command_and_nothing_else() {
-    // One read in three fails, and at times each, so that its retry fails too. A command then
-    // replies IOERR and has changed nothing, and works when it is repeated.
+    // One read in two fails. If its retry fails too, a command replies IOERR and has changed
+    // nothing, and works when it is repeated.
     for seed in seeds(0..4) {
         let mut sim = cold_node(seed, 1 + seed as u16 % 3);
         let (client, mut rng) = (sim.connect(0), Rng::with_seed(seed));
         let keys: Vec<String> = (0..30).map(|number| format!("key:{number}")).collect();
         keys.iter().for_each(|key| assert_eq!(sim.request(client, &["SET", key, "0"]), ok()));
-        push_to_disk(&mut sim, client);
         let (mut counts, mut failures) = (vec![0; keys.len()], 0);
         for round in 0..100 {
-            sim.fail_cold_reads(if round % 5 == 0 { 1 } else { 3 });
+            // A failure makes the shard load the extent, which then needs no reads.
+            if round % 10 == 0 {
+                sim.fail_cold_reads(0);
+                push_to_disk(&mut sim, client);
+                sim.fail_cold_reads(2);
+            }
             let at = rng.usize(..keys.len());
             let script = "return redis.pcall('INCR', KEYS[1])";
             let reply = match rng.bool() {
