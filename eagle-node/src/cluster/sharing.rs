@@ -62,6 +62,8 @@ pub(crate) enum SharingError {
     NodeDoesNotShare(NodeId),
     #[error("MASTERDOWN The failover group has not formed yet")]
     NotFormed,
+    #[error("ERR The node shuts down. The change is stored, but other nodes may not have it yet")]
+    Unconfirmed,
     #[error("{0}")]
     Proposal(ClusterChangeError),
 }
@@ -107,8 +109,8 @@ pub(crate) fn share(
             shared.change_config(set).map_err(SharingError::Directive)?;
         }
         drop(guard);
-        wait_for_other_nodes(shared, cluster, is_script);
-        return Ok(deleted);
+        let has_waited = wait_for_other_nodes(shared, cluster, is_script);
+        return if has_waited || is_script { Ok(deleted) } else { Err(SharingError::Unconfirmed) };
     }
     Err(SharingError::Proposal(TopologyError::Outdated.into()))
 }
@@ -177,9 +179,10 @@ fn entry_for(
 }
 
 /// Waits until the reachable nodes know this node's topology, so that a client can use its change
-/// there at once. A node that takes longer still has it before it is elected.
-fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script: bool) {
-    let Some(view) = shared.cluster.view() else { return };
+/// there at once. A node that takes longer still has it before it is elected. Returns false if a
+/// shutdown has ended the wait.
+fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script: bool) -> bool {
+    let Some(view) = shared.cluster.view() else { return true };
     // A node that has just returned may serve before the view shows its link as up.
     let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_script);
     let (version, start) = (view.topology.version(), Instant::now());
@@ -187,27 +190,30 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
     // A stalled or partitioned primary accepts writes with the old users, until its lease ends.
     let timeout_ms = if is_script { 0 } else { shared.config().1.failover_timeout_ms() };
     loop {
-        nodes = unconfirmed_nodes(cluster, &nodes, version);
-        let Some(view) = shared.cluster.view() else { return };
+        let Some(unconfirmed) = unconfirmed_nodes(cluster, &nodes, version) else { return false };
+        nodes = unconfirmed;
+        let Some(view) = shared.cluster.view() else { return true };
         let is_recent = |link: &NodeLink| {
-            unix_ms() < link.last_seen_unix_ms.max(link.since_unix_ms).saturating_add(timeout_ms)
+            // This node knows of no silence before its start.
+            let seen_ms = link.last_seen_unix_ms.max(link.since_unix_ms);
+            unix_ms() < seen_ms.max(shared.started_unix_ms).saturating_add(timeout_ms)
         };
         nodes.retain(|node| {
             view.links.get(node).is_some_and(is_recent) && !view.topology.slots_of(*node).is_empty()
         });
         if nodes.is_empty() || start.elapsed() >= Duration::from_millis(timeout_ms) {
-            return;
+            return true;
         }
         thread::sleep(Duration::from_millis(PROPAGATION_TIMEOUT_MS / 10));
     }
 }
 
-/// Those of the nodes that do not confirm a version of the topology in time.
+/// Those of the nodes that do not confirm a version of the topology in time. `None` at a shutdown.
 fn unconfirmed_nodes(
     cluster: &ClusterHandle,
     nodes: &[NodeId],
     topology_version: u64,
-) -> Vec<NodeId> {
+) -> Option<Vec<NodeId>> {
     let (sender, receiver) = mpsc::channel();
     for &node in nodes {
         let (requests, timeout_ms) = (vec![(node, OwnedArgs::default())], PROPAGATION_TIMEOUT_MS);
@@ -216,14 +222,16 @@ fn unconfirmed_nodes(
         let (replies, sender) = (Arc::clone(&query.replies), sender.clone());
         // There are no replies at a shutdown, which must not wait.
         let on_result = move |_| {
-            if replies.get().is_some_and(|all| !all.iter().any(|reply| reply.starts_with(b"+"))) {
-                let _ = sender.send(node);
+            if let Some(all) = replies.get() {
+                let is_confirmed = all.iter().any(|reply| reply.starts_with(b"+"));
+                let _ = sender.send((!is_confirmed).then_some(node));
             }
         };
         cluster.send_searches(query, Box::new(on_result));
     }
     drop(sender);
-    receiver.iter().collect()
+    let results = Vec::from_iter(receiver);
+    (results.len() == nodes.len()).then(|| results.into_iter().flatten().collect())
 }
 
 /// Keeps a node's configured users in step with the shared ones. The cluster thread owns it.
