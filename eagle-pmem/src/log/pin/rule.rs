@@ -90,7 +90,7 @@ impl Log {
         unsafe { self.mapping.release_slice(free_start, slice) };
     }
 
-    /// Moves the pages of a freed extent to one that is being opened, except that of the header.
+    /// Moves the pages of a freed extent to an extent that is being opened. The header page stays.
     pub(in crate::log) fn move_pages(&mut self, freed: u32, opened: u32) -> bool {
         let ranges = [freed, opened].map(|index| self.byte_range(&(index..index + 1)));
         let ranges = ranges.map(|bytes| bytes.start + PAGE_BYTES..bytes.end);
