@@ -69,10 +69,7 @@ impl Core {
             // shutdown. Internal sessions still complete their commands.
             return;
         }
-        if self.slot_view.is_some() {
-            self.update_cluster_view(now);
-            self.refresh_shared_users(now);
-        }
+        self.refresh_before_requests(now);
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
@@ -118,6 +115,15 @@ impl Core {
         self.enforce_client_memory_limit(conn, unsent);
     }
 
+    /// Takes over the slots and users that other nodes may have confirmed to a client by now.
+    #[inline]
+    fn refresh_before_requests(&mut self, now: TurnTime) {
+        if self.slot_view.is_some() {
+            self.update_cluster_view(now);
+            self.refresh_shared_users(now);
+        }
+    }
+
     /// Whether the rest of a large request should be received in place.
     pub fn wants_in_place_receive(&self, conn: ConnId) -> bool {
         self.sessions.get(conn).is_some_and(|session| session.input.wants_in_place_receive())
@@ -145,6 +151,7 @@ impl Core {
         bytes: usize,
         now: TurnTime,
     ) {
+        self.refresh_before_requests(now);
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
