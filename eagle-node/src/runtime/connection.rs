@@ -111,6 +111,13 @@ impl ClientSocket {
         (self.socket.as_fd(), self.tls.as_deref_mut(), &mut self.send_buffer)
     }
 
+    /// The descriptor and the established TLS session, if a read may bypass the ring: input is
+    /// wanted, and no receive is in flight that it could overtake.
+    pub(super) fn tls_input_parts(&mut self) -> Option<(BorrowedFd<'_>, &mut TlsSession)> {
+        let can_read = self.wants_input() && !self.is_handshaking();
+        Some((self.socket.as_fd(), self.tls.as_deref_mut().filter(|_| can_read)?))
+    }
+
     /// Switches to another socket, without TLS. No operation may be in flight.
     pub(super) fn replace_socket(&mut self, socket: OwnedFd) {
         assert!(
@@ -158,7 +165,7 @@ impl ClientSocket {
         is_in_long_request: impl FnOnce() -> bool,
     ) {
         if self.is_throttled && received.is_ok_and(|bytes| bytes < INPUT_BUFFER_BYTES) {
-            self.is_throttled = self.tls.is_none() && is_in_long_request();
+            self.is_throttled = is_in_long_request();
         }
     }
 

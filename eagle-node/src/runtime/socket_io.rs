@@ -8,6 +8,7 @@
 //! written by no other thread.
 
 use std::{
+    io::{self, Read},
     os::fd::{AsRawFd, BorrowedFd, RawFd},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -70,13 +71,21 @@ impl SocketIo for DirectSockets {
     }
 
     fn receive(&self, conn: ConnId, into: &mut [u8]) -> usize {
-        self.with_socket(conn, |fd| {
-            let (start, len) = (into.as_mut_ptr().cast(), into.len());
-            // SAFETY: the kernel writes at most `len` bytes at `start`, which is valid for that
-            // many.
-            let result = unsafe { libc::recv(fd.as_raw_fd(), start, len, libc::MSG_DONTWAIT) };
-            // The end of the stream and errors also show up in the next receive.
-            usize::try_from(result).unwrap_or(0)
-        })
+        self.with_socket(conn, |fd| SocketReader(fd).read(into).unwrap_or(0))
+    }
+}
+
+/// Reads what a socket has now. The end of the stream and errors count as "nothing yet", because
+/// they also show up in the ring's next receive.
+pub(super) struct SocketReader<'a>(pub(super) BorrowedFd<'a>);
+
+impl Read for SocketReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let (start, len) = (into.as_mut_ptr().cast(), into.len());
+        // SAFETY: the kernel writes at most `len` bytes at `start`, which is valid for that many.
+        match unsafe { libc::recv(self.0.as_raw_fd(), start, len, libc::MSG_DONTWAIT) } {
+            bytes @ 1.. => Ok(bytes.unsigned_abs()),
+            _ => Err(io::ErrorKind::WouldBlock.into()),
+        }
     }
 }

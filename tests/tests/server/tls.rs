@@ -173,6 +173,37 @@ fn requests_and_replies_of_every_size_pass() {
 }
 
 #[test]
+fn long_requests_keep_their_bytes_and_order_however_records_are_cut() {
+    // Their records reach the core partly through the ring, and partly from the socket itself.
+    let authority = TestAuthority::new();
+    let mut rng = fastrand::Rng::with_seed(1);
+    let noise = Vec::from_iter((0..1 << 20).map(|_| rng.u8(..)));
+    for options in ["--shards 1", "--shards 2", "--shards 1 --pool none"] {
+        let options = format!("--tls-auth-clients no {options}");
+        let (_server, port) = authority.server(&Vec::from_iter(options.split(' ')));
+        let mut tls = connect(port, &authority.client(None));
+        for round in 0..8 {
+            let values = Vec::from_iter((0..6_u8).map(|key| {
+                let len_max = [100, 130_000, 500_000][rng.usize(..3)];
+                ([key], &noise[rng.usize(..500_000)..][..rng.usize(..len_max)])
+            }));
+            let sets = values.iter().map(|(key, value)| encode(&[b"SET", key, value]));
+            let mut rest = &Vec::from_iter(sets).concat()[..];
+            while !rest.is_empty() {
+                let len = rng.usize(1..[3000, 300_000][round % 2]).min(rest.len());
+                tls.write_all(&rest[..len]).expect("sent");
+                rest = &rest[len..];
+            }
+            expect_bytes(&mut tls, &b"+OK\r\n".repeat(values.len()));
+            for (key, value) in values {
+                let reply = [format!("${}\r\n", value.len()).as_bytes(), value, b"\r\n"].concat();
+                expect_reply(&mut tls, &[b"GET", &key], &reply);
+            }
+        }
+    }
+}
+
+#[test]
 fn clients_certificates_are_asked_for_as_configured() {
     // Certificates are required, optional or ignored. One from another authority never verifies.
     let authority = TestAuthority::new();

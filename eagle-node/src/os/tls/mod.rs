@@ -115,29 +115,41 @@ impl TlsSession {
         std::mem::take(&mut self.queued)
     }
 
-    /// Decrypts received bytes and appends them to `plain`. Returns true if the client has sent
-    /// close_notify.
+    /// Decrypts received bytes, and passes on the plaintext of each record. Returns true if the
+    /// client has sent close_notify.
     ///
     /// # Errors
     /// The input is not valid TLS. [`Self::fill_send_buffer`] then produces the alert.
-    pub(crate) fn decrypt(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<bool> {
-        let mut has_eof = false;
-        while !bytes.is_empty() && !has_eof {
-            self.connection.read_tls(&mut bytes)?;
+    pub(crate) fn decrypt(
+        &mut self,
+        mut bytes: &[u8],
+        mut on_record: impl FnMut(&[u8]),
+    ) -> io::Result<bool> {
+        loop {
+            if !bytes.is_empty() {
+                self.connection.read_tls(&mut bytes)?;
+            }
             // rustls takes 4 KiB at a time, and moves its buffer each time that it is processed.
             while !bytes.is_empty() && matches!(self.connection.read_tls(&mut bytes), Ok(1..)) {}
             let state = self.connection.process_new_packets().map_err(io::Error::other)?;
             let mut reader = self.connection.reader();
             while let Ok(record @ [_, ..]) = reader.fill_buf() {
-                plain.extend_from_slice(record);
+                on_record(record);
                 let len = record.len();
                 reader.consume(len);
             }
-            has_eof = state.peer_has_closed();
+            if bytes.is_empty() || state.peer_has_closed() {
+                // rustls shrinks its emptied input buffer only before a read.
+                let _ = self.connection.read_tls(&mut NoInput);
+                return Ok(state.peer_has_closed());
+            }
         }
-        // rustls shrinks its emptied input buffer only before a read.
-        let _ = self.connection.read_tls(&mut NoInput);
-        Ok(has_eof)
+    }
+
+    /// Reads up to one record from a socket. Returns whether any bytes came, which
+    /// [`Self::decrypt`] must then process.
+    pub(crate) fn receive(&mut self, socket: &mut dyn Read) -> bool {
+        matches!(self.connection.read_tls(socket), Ok(1..))
     }
 
     /// Returns the rustls connection for use elsewhere. None of the core's output may be pending.

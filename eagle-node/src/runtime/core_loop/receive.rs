@@ -13,6 +13,7 @@ use super::{
         ring::{self, ConnTag, InputChunk},
     },
     CoreLoop,
+    tls_io::plaintext_sink,
 };
 use crate::{
     core::event::CoreEvent,
@@ -49,27 +50,7 @@ impl CoreLoop {
             }
             Ok(_) => {
                 if let Some(input) = input.as_ref().filter(|_| is_open) {
-                    let bytes = self.ring.input_bytes(input);
-                    match &mut connection.tls {
-                        None => {
-                            let is_full = bytes.len() == ring::INPUT_BUFFER_BYTES;
-                            let event = CoreEvent::Received { conn, bytes };
-                            self.core.step(event, now, &mut self.actions);
-                            if is_full && more && self.core.wants_in_place_receive(conn) {
-                                self.throttle_input(conn);
-                            }
-                        }
-                        Some(tls) if tls.is_handshaking() => {
-                            if !tls.is_queued() {
-                                self.handshakes.push(conn, tls.has_begun_handshake(), now.mono_us);
-                            }
-                            tls.queue_input(bytes);
-                        }
-                        Some(tls) => {
-                            let decrypted = tls.decrypt(bytes, &mut self.plaintext);
-                            self.on_decrypted(conn, decrypted, now);
-                        }
-                    }
+                    self.on_input(conn, input, more, now);
                 }
             }
             Err(libc::ENOBUFS) if is_open => return self.awaiting_buffer.push_back(conn),
@@ -83,6 +64,40 @@ impl CoreLoop {
         if !more {
             self.arm_receive(conn);
             self.connections.release_if_finished(conn);
+        }
+    }
+
+    /// Handles input in one of the ring's buffers.
+    #[inline]
+    fn on_input(&mut self, conn: ConnId, input: &InputChunk, more: bool, now: TurnTime) {
+        let Some(connection) = self.connections.get(conn) else { return };
+        let bytes = self.ring.input_bytes(input);
+        let is_full = bytes.len() == ring::INPUT_BUFFER_BYTES;
+        match &mut connection.tls {
+            None => self.core.step(CoreEvent::Received { conn, bytes }, now, &mut self.actions),
+            Some(tls) if tls.is_handshaking() => {
+                if !tls.is_queued() {
+                    self.handshakes.push(conn, tls.has_begun_handshake(), now.mono_us);
+                }
+                tls.queue_input(bytes);
+            }
+            Some(tls) => {
+                let sink = plaintext_sink(
+                    &mut self.core,
+                    &mut self.actions,
+                    &mut self.plaintext,
+                    conn,
+                    now,
+                );
+                let decrypted = tls.decrypt(bytes, sink);
+                self.on_decrypted(conn, decrypted, now);
+                if is_full {
+                    self.receive_records(conn, now);
+                }
+            }
+        }
+        if is_full && more && self.core.wants_in_place_receive(conn) {
+            self.throttle_input(conn);
         }
     }
 

@@ -4,9 +4,13 @@
 use crate::origin;
 use std::io;
 
-use super::CoreLoop;
+use super::{super::socket_io::SocketReader, CoreLoop};
 use crate::{
-    core::{connection::client_eviction::set_tls_memory, event::CoreEvent},
+    core::{
+        Core,
+        connection::client_eviction::set_tls_memory,
+        event::{CoreActions, CoreEvent},
+    },
     origin::{ConnId, PeerAddr, TurnTime},
     os::{
         poll::has_peer_closed,
@@ -21,6 +25,8 @@ const HANDSHAKE_BUDGET_US: u64 = 500;
 pub(super) const HANDSHAKE_TIMEOUT_US: u64 = 30_000_000;
 /// The capacity retained for decrypted input.
 const PLAINTEXT_CAPACITY_MAX: usize = 64 << 10;
+/// The most reads of one connection's socket in a turn, so that others only wait for microseconds.
+const READS_PER_TURN: usize = 8;
 
 /// The minimum interval between log lines about rejected clients, in microseconds, so that garbage
 /// cannot fill the disk.
@@ -118,7 +124,7 @@ impl CoreLoop {
         }
         let Some(tls) = &mut connection.tls else { return };
         let queued = tls.take_queued();
-        let result = tls.decrypt(&queued, &mut self.plaintext);
+        let result = tls.decrypt(&queued, |record| self.plaintext.extend_from_slice(record));
         let result = result.map(|has_eof| has_eof || connection.has_eof);
         set_tls_memory(&mut self.core, conn, tls.memory());
         self.on_decrypted(conn, result, now);
@@ -133,6 +139,25 @@ impl CoreLoop {
         if !connection.tls.as_ref().is_some_and(|tls| tls.is_queued() && tls.has_begun_handshake())
         {
             self.connections.close(conn);
+        }
+    }
+
+    /// Lets rustls read the rest of a record from the socket, and further records while a long
+    /// request is incomplete. That saves their copy out of the ring's buffers.
+    pub(super) fn receive_records(&mut self, conn: ConnId, now: TurnTime) {
+        for _ in 0..READS_PER_TURN {
+            let connection = self.connections.get(conn);
+            let Some((fd, tls)) = connection.and_then(|it| it.tls_input_parts()) else { return };
+            if !tls.receive(&mut SocketReader(fd)) {
+                return;
+            }
+            let sink =
+                plaintext_sink(&mut self.core, &mut self.actions, &mut self.plaintext, conn, now);
+            let decrypted = tls.decrypt(&[], sink);
+            self.on_decrypted(conn, decrypted, now);
+            if !self.core.wants_in_place_receive(conn) {
+                return;
+            }
         }
     }
 
@@ -163,5 +188,28 @@ impl CoreLoop {
         }
         // TLS may have its own records to send.
         self.tls_ready_to_send.push(conn);
+    }
+}
+
+/// Takes a connection's decrypted records. The rest of a long request goes directly into the
+/// core's buffer. Anything else is collected in `plaintext`, to be executed as one batch.
+pub(super) fn plaintext_sink(
+    core: &mut Core,
+    actions: &mut CoreActions,
+    plaintext: &mut Vec<u8>,
+    conn: ConnId,
+    now: TurnTime,
+) -> impl FnMut(&[u8]) {
+    move |mut record| {
+        while plaintext.is_empty()
+            && !record.is_empty()
+            && let Some((mut buffer, wanted)) = core.lend_receive_buffer(conn)
+        {
+            let bytes = wanted.min(record.len());
+            buffer.extend_from_slice(&record[..bytes]);
+            record = &record[bytes..];
+            core.step(CoreEvent::BufferFilled { conn, buffer, bytes }, now, actions);
+        }
+        plaintext.extend_from_slice(record);
     }
 }
