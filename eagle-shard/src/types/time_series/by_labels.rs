@@ -35,6 +35,7 @@ const RESULT_BYTES_MIN: usize = 256;
 /// The words that end a list of labels or matchers.
 const KEYWORDS: &str = "AGGREGATION ALIGN COUNT FILTER FILTER_BY_TS FILTER_BY_VALUE GROUPBY LATEST \
     REDUCE SELECTED_LABELS WITHLABELS";
+const EXCLUDE_EMPTY: &str = "EXCLUDEEMPTY";
 
 #[derive(Debug, Default)]
 struct SeriesQuery {
@@ -44,6 +45,8 @@ struct SeriesQuery {
     /// `None` for `TS.MGET`.
     range: Option<RangeQuery>,
     is_latest: bool,
+    /// Series without rows are left out.
+    excludes_empty: bool,
     has_all_labels: bool,
     selected_labels: Vec<Vec<u8>>,
     /// The label and the reducer of `GROUPBY`.
@@ -52,11 +55,13 @@ struct SeriesQuery {
 
 pub(super) fn parse(args: Args<'_>) -> Result<Box<dyn LabelQuery>, Error> {
     let (mut query, all) = (SeriesQuery::default(), args.from(1));
+    let is_range = args[0].ends_with(b"range");
     // The label of `GROUPBY` is no option, whatever its name.
-    let grouping = after(all, "GROUPBY").filter(|_| args[0].ends_with(b"range"));
+    let grouping = after(all, "GROUPBY").filter(|_| is_range);
     let rest = all.first(all.len() - grouping.map_or(0, |it| it.len()));
     let list = |option| {
-        let is_item = |arg: &&[u8]| !KEYWORDS.split(' ').any(|word| is_keyword(arg, word));
+        let words = KEYWORDS.split(' ').chain(is_range.then_some(EXCLUDE_EMPTY));
+        let is_item = |arg: &&[u8]| !words.clone().any(|word| is_keyword(arg, word));
         after(rest, option).map(|list| list.first(list.iter().take_while(is_item).count()))
     };
     let filter = match &args[0] {
@@ -67,6 +72,11 @@ pub(super) fn parse(args: Args<'_>) -> Result<Box<dyn LabelQuery>, Error> {
         name => {
             let command = if name == b"ts.mrange" { "ts.mrange" } else { "ts.mrevrange" };
             let range = RangeQuery::parse(rest, command)?;
+            let mut options = rest.iter().chain(all.iter().skip(rest.len() + 1));
+            query.excludes_empty = options.any(|arg| is_keyword(arg, EXCLUDE_EMPTY));
+            if query.excludes_empty && grouping.is_some() {
+                return Err(tsdb!("EXCLUDEEMPTY is not allowed with GROUPBY"));
+            }
             query.grouping = grouping.map(|it| parse_grouping(it, &range)).transpose()?;
             query.range = Some(range);
             list("FILTER").ok_or(tsdb!("missing FILTER argument"))?

@@ -78,7 +78,7 @@ macro_rules! syntax {
 
 const RANGES_SYNTAX: &str = syntax!(
     range "from to",
-    " [labels: WITHLABELS | SELECTED_LABELS label...] FILTER matcher... \
+    " [EXCLUDEEMPTY] [labels: WITHLABELS | SELECTED_LABELS label...] FILTER matcher... \
      [group: GROUPBY label REDUCE aggregator]"
 );
 

@@ -280,3 +280,21 @@ fn a_reply_in_many_slices_is_whole_and_counts_as_client_memory() {
     let reply = RawClient::connect(server.address()).call(&Vec::from_iter(line.split(' ')));
     assert!(matches!(reply, RespValue::Error(line) if line.starts_with(b"OOM")));
 }
+
+#[test]
+fn excludeempty_leaves_out_series_without_rows() {
+    // The long series is read in windows, so its rows are known only later.
+    let server = ServerProcess::eagledb(&["--shards", "2"]);
+    call(&server, "TS.CREATE a LABELS l v; TS.CREATE b CHUNK_SIZE 48 UNCOMPRESSED LABELS l v");
+    call(&server, "TS.ADD c 5000 7 LABELS l v");
+    RawClient::connect(server.address())
+        .run_pipeline((0..3000).map(|at| format!("TS.ADD b {at} 1")));
+    let long = call(&server, "TS.MRANGE 0 4000 EXCLUDEEMPTY FILTER l=v");
+    assert!(long == format!("b  {}", call(&server, "TS.RANGE b - +")));
+    for line in [
+        "TS.MREVRANGE 4000 + FILTER l=v excludeempty",
+        "MULTI; TS.MRANGE - + FILTER_BY_VALUE 2 9 EXCLUDEEMPTY FILTER l=v; EXEC",
+    ] {
+        assert_eq!(call(&server, line), "c  5000 7", "{line}");
+    }
+}

@@ -36,6 +36,8 @@ const DISCARDED_BYTES_MIN: usize = 64 << 10;
 pub(super) struct SeriesReply {
     query: Arc<SeriesQuery>,
     windows: WindowReader,
+    /// With `EXCLUDEEMPTY`, the number of entries is known only after the last window.
+    lacks_header: bool,
     /// The number of the next result, without `GROUPBY`.
     next: usize,
     /// With it, the label value of each further group, and the numbers of its results.
@@ -61,6 +63,9 @@ impl LabelReply for SeriesReply {
         {
             return false;
         }
+        if take(&mut self.lacks_header) {
+            begin_named(results.iter().filter(|(_, result)| query.reports(result)).count(), reply);
+        }
         while reply.out.len() + merged < end {
             match (&query.range, &query.grouping) {
                 (Some(range), Some((_, reducer))) if !self.heads.is_empty() => {
@@ -83,7 +88,9 @@ impl LabelReply for SeriesReply {
                 _ => {
                     let Some(result) = results.get_mut(self.next) else { return true };
                     self.next += 1;
-                    self.begin_series(result, reply);
+                    if query.reports(&result.1) {
+                        self.begin_series(result, reply);
+                    }
                 }
             }
         }
@@ -106,14 +113,23 @@ impl SeriesReply {
                 }
             }
             begin_named(groups.len(), reply);
-        } else if query.reads_values {
-            begin_named(results.len(), reply);
-        } else {
+        } else if !query.reads_values {
             reply.set(results.len());
+        } else if !query.excludes_empty {
+            begin_named(results.len(), reply);
         }
         let groups = groups.into_iter().map(|(value, members)| (value.to_vec(), members)).collect();
         let (windows, heads, rows) = Default::default();
-        Self { query, windows, next: 0, groups, heads, rows, at: 0 }
+        Self {
+            lacks_header: query.excludes_empty,
+            query,
+            windows,
+            next: 0,
+            groups,
+            heads,
+            rows,
+            at: 0,
+        }
     }
 
     fn begin_series(&mut self, (key, result): &mut KeyResult, reply: &mut Reply<'_>) {
@@ -203,6 +219,11 @@ impl SeriesReply {
 }
 
 impl SeriesQuery {
+    /// Whether the reply has an entry for a result.
+    fn reports(&self, result: &[u8]) -> bool {
+        !self.excludes_empty || !split_result(result).1.is_empty()
+    }
+
     fn write_labels<'l>(
         &'l self,
         labels: impl Iterator<Item = EntryRef<'l>> + Clone,
