@@ -104,7 +104,7 @@ fn element_token(array: JsonRef<'_>, index: usize) -> usize {
 }
 
 fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (path, values) = (path_at(call, 2)?, values(shard, call, 3)?);
+    let (path, values) = (path_at(shard, call, 2)?, values(shard, call, 3)?);
     let target = (&path, NeededChildren::None);
     let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRAPPEND, |node, edits| {
         if !node.is_array() {
@@ -121,7 +121,7 @@ fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn arrinsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (path, index) = (path_at(call, 2)?, integer(call.arg(3)?)?);
+    let (path, index) = (path_at(shard, call, 2)?, integer(call.arg(3)?)?);
     let values = values(shard, call, 4)?;
     let target = (&path, NeededChildren::NearestTo(index));
     let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRINSERT, |node, edits| {
@@ -144,7 +144,7 @@ fn arrinsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     // As in RedisJSON, an index that is not an integer means the last element.
     let index = call.args.get(3).and_then(parse_i64).unwrap_or(-1);
     let target = (&path, NeededChildren::NearestTo(index));
@@ -167,7 +167,7 @@ fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn arrtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let [start, stop] = [integer(call.arg(3)?)?, integer(call.arg(4)?)?];
     let target = (&path, NeededChildren::All);
     let results = modify_matches(shard, call, target, KeyEvent::JSON_ARRTRIM, |node, edits| {
@@ -195,7 +195,7 @@ fn arrtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn arrindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (path, wanted) = (path_at(call, 2)?, parse_value(shard, call.arg(3)?)?);
+    let (path, wanted) = (path_at(shard, call, 2)?, parse_value(shard, call.arg(3)?)?);
     let bound = |at| call.args.get(at).map_or(Ok(0), integer);
     let (start, stop) = (bound(4)?, bound(5)?);
     let key = first_key_at(shard, call, 1)?;

@@ -184,7 +184,7 @@ struct JsonGetOptions<'a> {
 }
 
 impl<'a> JsonGetOptions<'a> {
-    fn parse(call: &Call<'a>) -> Result<Self, Error> {
+    fn parse(shard: &Shard, call: &Call<'a>) -> Result<Self, Error> {
         let (mut format, mut layout, mut paths) =
             (JsonReplyFormat::Text, JsonLayout::default(), Vec::new());
         let mut args = call.args.iter().skip(2);
@@ -205,14 +205,14 @@ impl<'a> JsonGetOptions<'a> {
                 // A legacy option of RedisJSON 1.
                 _ if is_keyword(arg, "NOESCAPE") => continue,
                 path => {
-                    paths.push((path, parse_path(path)?));
+                    paths.push((path, parse_path(shard, path)?));
                     continue;
                 }
             };
             *option = args.next().ok_or(Error::Arity("json.get"))?;
         }
         if paths.is_empty() {
-            paths.push((super::ROOT_PATH, parse_path(super::ROOT_PATH)?));
+            paths.push((super::ROOT_PATH, parse_path(shard, super::ROOT_PATH)?));
         }
         Ok(Self { format, layout, paths })
     }
@@ -278,7 +278,7 @@ fn serialize_path(
 }
 
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let options = JsonGetOptions::parse(call)?;
+    let options = JsonGetOptions::parse(shard, call)?;
     let key = first_key_at(shard, call, 1)?;
     let prefix =
         if let [(_, path)] = &options.paths[..] { path.static_prefix() } else { PathPrefix::WHOLE };
@@ -331,7 +331,7 @@ fn write_expanded(node: JsonRef<'_>, options: &JsonGetOptions<'_>, reply: &mut R
 /// A key of another type, or without the path, counts as missing.
 fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now, last) = (call.db, call.now, call.args.len() - 1);
-    let path = path_at(call, last)?;
+    let path = path_at(shard, call, last)?;
     // Only a command on one key may be *offloaded*: rerun on a worker thread if it is slow.
     shard.exec_options.may_offload = false;
     let reply = &mut call.reply;
@@ -353,7 +353,7 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn type_name(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let document = open_for_read(shard, call, key, path.static_prefix_for(NeededChildren::None))?;
     let nodes = document.as_ref().map(|document| find_matches(&path, document)).transpose()?;
@@ -391,7 +391,7 @@ fn reply_lengths(
     call: &mut Call<'_>,
     command: &LengthCommand,
 ) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let prefix = path.static_prefix_for(NeededChildren::None);
     let Some(document) = open_for_read(shard, call, key, prefix)? else {
@@ -453,7 +453,7 @@ fn objlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn objkeys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let document = match open_for_read(shard, call, key, path.static_prefix())? {
         Some(document) => document,
@@ -484,7 +484,7 @@ fn objkeys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn resp(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let Some(document) = open_for_read(shard, call, key, path.static_prefix())? else {
         call.reply.null();
@@ -530,7 +530,7 @@ fn write_resp(node: JsonRef<'_>, reply: &mut Reply<'_>) {
 
 /// Reports the bytes of the tokens and their lengths. The key may use more (`MEMORY USAGE`).
 fn memory(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 3)?;
+    let path = path_at(shard, call, 3)?;
     let key = first_key_at(shard, call, 2)?;
     let Some(document) = open_for_read(shard, call, key, path.static_prefix())? else {
         if path.is_legacy {
@@ -559,6 +559,6 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn estimate_mget(value: &PlannedValue<'_>, call: &Call<'_>) -> Result<ValueWork, Error> {
     let is_whole = value.entries(&DOCUMENT).is_ok()
-        && path_at(call, call.args.len() - 1)?.static_prefix().is_whole();
+        && path_at(value.shard, call, call.args.len() - 1)?.static_prefix().is_whole();
     Ok(ValueWork::Adds(if is_whole { value.time_for(usize::MAX, READ_NS / 4) } else { 0 }))
 }

@@ -64,12 +64,14 @@ const TOO_MANY_MATCHES: Error = Error::Message("ERR the path leads over more tha
 const ROOT_PATH: &[u8] = b".";
 
 /// Parses the path argument, which defaults to the root.
-fn path_at(call: &Call<'_>, index: usize) -> Result<JsonPath, Error> {
-    parse_path(call.args.get(index).unwrap_or(ROOT_PATH))
+fn path_at(shard: &Shard, call: &Call<'_>, index: usize) -> Result<JsonPath, Error> {
+    parse_path(shard, call.args.get(index).unwrap_or(ROOT_PATH))
 }
 
-fn parse_path(text: &[u8]) -> Result<JsonPath, Error> {
-    JsonPath::parse(text).map_err(Error::Path)
+fn parse_path(shard: &Shard, text: &[u8]) -> Result<JsonPath, Error> {
+    let is_replicated = shard.exec_options.is_replicated;
+    let path = if is_replicated { JsonPath::parse_accepted(text) } else { JsonPath::parse(text) };
+    path.map_err(Error::Path)
 }
 
 /// Parses a JSON argument.

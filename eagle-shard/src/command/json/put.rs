@@ -251,7 +251,7 @@ fn without_precision(args: Args<'_>) -> Option<OwnedArgs> {
 
 fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (condition, format) = parse_set_options(call.args)?;
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let mut value = parse_value(shard, call.arg(3)?)?;
     if let Some(format) = format {
         value = format.round_arrays(&value)?;
@@ -285,7 +285,7 @@ fn parse_triplets<'a>(
     for at in (1..call.args.len()).step_by(3) {
         let key = shard.key(call.arg(at)?);
         let (path, value) =
-            (parse_path(call.arg(at + 1)?)?, parse_value(shard, call.arg(at + 2)?)?);
+            (parse_path(shard, call.arg(at + 1)?)?, parse_value(shard, call.arg(at + 2)?)?);
         let found = shard.find(call.db, key, call.now);
         check_type(found)?;
         let old = found.map(|found| shard.document(found)).transpose()?;
@@ -345,7 +345,7 @@ fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (path, patch) = (path_at(call, 2)?, parse_value(shard, call.arg(3)?)?);
+    let (path, patch) = (path_at(shard, call, 2)?, parse_value(shard, call.arg(3)?)?);
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let Some((found, document)) = open_for_write(shard, found, path.static_prefix())? else {
@@ -492,7 +492,7 @@ fn range_with_key(document: &JsonDocument, node: JsonRef<'_>) -> std::ops::Range
 }
 
 fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     if path.is_root()
@@ -538,7 +538,7 @@ fn outermost<'d>(nodes: impl Iterator<Item = JsonRef<'d>>) -> Vec<JsonRef<'d>> {
 }
 
 fn clear(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let key = first_key_at(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let (found, document) = open_for_write(shard, found, path.static_prefix())?.ok_or(NO_KEY)?;

@@ -104,7 +104,7 @@ fn numpowby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn calculate(shard: &mut Shard, call: &mut Call<'_>, op: &ArithmeticOp) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let operand = parse_value(shard, call.arg(3)?)?;
     let operand = operand.root().token();
     let float = operand.number().ok_or(Error::Message("ERR bad input number"))?;
@@ -150,7 +150,11 @@ fn calculate(shard: &mut Shard, call: &mut Call<'_>, op: &ArithmeticOp) -> Resul
 
 fn strappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let is_root = call.args.len() == 3;
-    let path = if is_root { super::parse_path(super::ROOT_PATH)? } else { path_at(call, 2)? };
+    let path = if is_root {
+        super::parse_path(shard, super::ROOT_PATH)?
+    } else {
+        path_at(shard, call, 2)?
+    };
     let tail = parse_value(shard, call.arg(if is_root { 2 } else { 3 })?)?;
     let wrong_type = Error::Message("WRONGTYPE wrong type of path value - expected string");
     let tail = tail.root().as_str().ok_or(wrong_type)?;
@@ -170,7 +174,7 @@ fn strappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn toggle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let path = path_at(call, 2)?;
+    let path = path_at(shard, call, 2)?;
     let outcome = modify_matches(
         shard,
         call,

@@ -70,7 +70,7 @@ impl DocumentSource<'_> {
         if let Self::Hash(fields) = self {
             return fields.get(path).map(Cow::Borrowed);
         }
-        let path = JsonPath::parse(path).ok()?;
+        let path = JsonPath::parse_accepted(path).ok()?;
         let document = self.document(&path)?;
         let first = *path.find(document.root()).ok()?.first()?;
         let text = match first.token() {
@@ -87,7 +87,7 @@ impl DocumentSource<'_> {
         if !self.is_json() {
             return self.field(path);
         }
-        let path = JsonPath::parse(path).ok()?;
+        let path = JsonPath::parse_accepted(path).ok()?;
         let document = self.document(&path)?;
         let found = path.find(document.root()).ok().filter(|found| !found.is_empty())?;
         let texts: Vec<_> =
@@ -120,7 +120,7 @@ impl DocumentSource<'_> {
         if let Self::Hash(fields) = self {
             return fields.get(path).map(Cow::Borrowed);
         }
-        let path = JsonPath::parse(path).ok()?;
+        let path = JsonPath::parse_accepted(path).ok()?;
         let document = self.document(&path)?;
         let mut found = path.find(document.root()).ok()?;
         found.retain(|node| node.token() != JsonToken::Null);

@@ -21,7 +21,8 @@ const KEY: &[u8] = b"sample";
 
 /// Reads the definition back from its stored form, and indexes sample documents with it.
 pub(super) fn dry_run_definition(definition: &IndexDefinition) -> Result<(), SearchError> {
-    let is_bad = |known: &&FieldSchema| definition.is_json && JsonPath::parse(&known.path).is_err();
+    let is_bad =
+        |known: &&FieldSchema| definition.is_json && JsonPath::parse_accepted(&known.path).is_err();
     if let Some(attribute) = definition.attributes.iter().find(is_bad) {
         return Err(SchemaError::InvalidJsonPath { path: attribute.path.clone() }.into());
     }

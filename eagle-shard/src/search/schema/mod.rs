@@ -292,16 +292,21 @@ impl IndexDefinition {
         Ok(altered)
     }
 
-    /// Rejects invalid options, except those that it had before an `FT.ALTER`.
-    pub(super) fn check_options(&self, before: Option<&Self>) -> Result<(), ArgumentError> {
+    /// Rejects invalid options and paths, except those that it had before an `FT.ALTER`.
+    pub(super) fn check_options(&self, before: Option<&Self>) -> Result<(), SearchError> {
         let is_switch =
             |value: &&Vec<u8>| is_keyword(value, "ENABLE") || is_keyword(value, "DISABLE");
         let indexes_all =
             self.indexes_all.iter().find(|value| before.is_none() && !is_switch(value));
         let added = &self.attributes[before.map_or(0, |before| before.attributes.len())..];
+        if let Some(field) =
+            added.iter().find(|it| self.is_json && JsonPath::parse(&it.path).is_err())
+        {
+            return Err(SchemaError::InvalidJsonPath { path: field.path.clone() }.into());
+        }
         let invalid = indexes_all.map(|value| [b"INDEXALL".to_vec(), value.clone()]);
         match invalid.or_else(|| added.iter().find_map(|field| field.invalid_option.clone())) {
-            Some([option, value]) => Err(ArgumentError::InvalidValue { option, value }),
+            Some([option, value]) => Err(ArgumentError::InvalidValue { option, value }.into()),
             None => Ok(()),
         }
     }
@@ -381,7 +386,9 @@ impl IndexDefinition {
         {
             let name = if arguments.accept("AS") { arguments.value("AS")? } else { path };
             // Earlier releases stored paths of any length. The dry run rejects new ones.
-            if self.is_json && JsonPath::parse(path).is_err_and(|error| !error.is_too_long()) {
+            if self.is_json
+                && JsonPath::parse_accepted(path).is_err_and(|error| !error.is_too_long())
+            {
                 return Err(SchemaError::InvalidJsonPath { path: path.to_vec() }.into());
             }
             // Tags of a JSON document are the elements of an array.

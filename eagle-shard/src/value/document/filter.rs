@@ -259,6 +259,9 @@ impl FilterExpr {
             b'@' | b'$' => {
                 parser.at += 1;
                 let allows_bare_name = peek_relation(parser).is_none();
+                if parser.is_strict && starts_with_arithmetic(&parser.text[parser.at..]) {
+                    return parser.fail("parentheses before an arithmetic operator, as in (@) + 1");
+                }
                 let steps = parser.parse_steps(allows_bare_name)?;
                 Ok(Self::Values { from_root: next == b'$', steps })
             }
@@ -363,6 +366,17 @@ impl FilterExpr {
                 FilterValue::Bool(all.iter().any(|operand| operand.is_true(eval, value)))
             }
         }
+    }
+}
+
+/// Whether the text after `@` or `$` begins with an operator, which would be taken for a name or a
+/// wildcard. A star is an operator if an operand follows.
+fn starts_with_arithmetic(text: &[u8]) -> bool {
+    match text {
+        [b'*', rest @ ..] => {
+            matches!(rest.trim_ascii_start(), [b'0'..=b'9' | b'+' | b'-' | b'(' | b'@' | b'$', ..])
+        }
+        _ => matches!(text, [b'+' | b'-' | b'/' | b'%', ..]),
     }
 }
 

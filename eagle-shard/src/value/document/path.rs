@@ -149,13 +149,24 @@ impl JsonPath {
     /// # Errors
     /// The path has a syntax error.
     pub fn parse(text: &[u8]) -> Result<Self, PathError> {
+        Self::parse_with(text, true)
+    }
+
+    /// The same for a path that an older release or a primary may have accepted. An arithmetic
+    /// operator directly after `@` then begins a name, as it did there.
+    pub(crate) fn parse_accepted(text: &[u8]) -> Result<Self, PathError> {
+        Self::parse_with(text, false)
+    }
+
+    fn parse_with(text: &[u8], is_strict: bool) -> Result<Self, PathError> {
         // `$id` is a key, as in the legacy syntax.
         let is_legacy = !matches!(text, [b'$'] | [b'$', b'.' | b'[', ..]);
         if text == b"." {
             return Ok(Self { steps: Vec::new(), is_legacy });
         }
         let at = usize::from(!is_legacy);
-        let mut parser = PathParser { text, at, nested: 0, operators: 0, items: 0, patterns: 0 };
+        let mut parser =
+            PathParser { text, at, nested: 0, operators: 0, items: 0, patterns: 0, is_strict };
         let steps = parser.parse_steps(true)?;
         if parser.at < text.len() || is_legacy && steps.is_empty() {
             return parser.fail("a key, a bracket or the end");
@@ -332,6 +343,8 @@ pub(super) struct PathParser<'t> {
     items: usize,
     /// The number of literal regexes so far.
     pub(super) patterns: usize,
+    /// False for [`JsonPath::parse_accepted`].
+    pub(super) is_strict: bool,
 }
 
 impl PathParser<'_> {
