@@ -17,6 +17,9 @@ pub struct UnixMs(pub u64);
 impl UnixMs {
     /// The latest time that a record can carry: 48 bits, the year 10889.
     pub const MAX: Self = Self((1 << 48) - 1);
+    /// The latest expiry of a hash field, as in Redis: the year 4199. Valkey allows later ones.
+    /// They are lowered to this, because Redis and older replicas would refuse them.
+    pub(crate) const FIELD_EXPIRY_MAX: Self = Self((1 << 46) - 2);
 }
 
 /// The number of a database, below `databases` (16 by default).

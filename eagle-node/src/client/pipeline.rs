@@ -30,6 +30,7 @@ use eagle_resp::{
 use socket2::Socket;
 
 use self::replay::ReplayState;
+pub(crate) use self::replay::{BLESS_DROPPED, BLESS_REFUSED};
 use super::{
     LoopbackListeners,
     connection::{STOP_POLL_INTERVAL, ServerConnection, is_timeout},
@@ -364,7 +365,7 @@ impl CommandPipeline {
             [command, first, ..] => Some([command, &b" "[..], first].concat()),
             _ => None,
         };
-        PipelineError::Rejected { command, reply: line.to_owned() }
+        PipelineError::Rejected { command, reply: replay::explain_error(&argv, line) }
     }
 
     fn find_request(&self, number: u64) -> Option<&[u8]> {

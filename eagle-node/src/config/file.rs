@@ -248,6 +248,10 @@ impl ConfigBuilder {
         if display_name == "user" {
             return self.add_user_line(values, depth, make_error);
         }
+        if display_name == "role" {
+            let reason = "ACL roles are not supported; add their rules to each 'user' line";
+            return Err(make_error(reason.to_owned()));
+        }
         if OBSOLETE.contains(&display_name.as_str()) {
             self.startup_messages
                 .push(format!("directive '{display_name}' is of the past and has no effect"));
@@ -304,6 +308,11 @@ impl ConfigBuilder {
         };
         let values = split.as_deref().unwrap_or(values);
         let value = match values {
+            [value] if row.name == "rdbcompression" && is_compression_algorithm(value) => {
+                let text = "an algorithm in 'rdbcompression' means 'yes': snapshots use LZF";
+                self.startup_messages.push(text.to_owned());
+                Ok(b"yes".to_vec())
+            }
             [value] => Ok(value.clone()),
             [] if row.format.allows_empty() => Ok(Vec::new()),
             [_, ..] if row.format.takes_multiple_args() => Ok(values.join(&b' ')),
@@ -518,6 +527,11 @@ fn expand_include(path: &str) -> std::io::Result<Vec<String>> {
         names.filter(|name| !name.starts_with('.') && matches(name)).collect();
     names.compact_sort();
     Ok(names.iter().map(|name| format!("{directory}/{name}")).collect())
+}
+
+/// Whether it is a value that Valkey 9.2 has added to `rdbcompression`.
+fn is_compression_algorithm(value: &[u8]) -> bool {
+    matches!(&value.to_ascii_lowercase()[..], b"lzf" | b"lz4" | b"zstd")
 }
 
 #[cfg(test)]

@@ -20,13 +20,16 @@ mod backup;
 pub mod groups;
 mod inert;
 mod modules;
+mod newer_servers;
 mod rows;
 
 use std::sync::LazyLock;
 
 use ahash::AHashMap;
 
-use self::{backup::BACKUP, inert::INERT, modules::MODULES, rows::EFFECTIVE};
+use self::{
+    backup::BACKUP, inert::INERT, modules::MODULES, newer_servers::NEWER_SERVERS, rows::EFFECTIVE,
+};
 use super::{
     AllowedClients, Config, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
     PipelineOrder, PoolMode, SecretBytes, SupervisorMode, SyncMode,
@@ -36,7 +39,7 @@ use super::{
 /// All directives: the server's effective ones, those of modules, and the rest.
 pub static TABLE: LazyLock<Vec<DirectiveSpec>> = LazyLock::new(|| {
     let of_types: Vec<DirectiveSpec> = modules::type_rows().collect();
-    [EFFECTIVE, BACKUP, MODULES, &of_types, INERT].concat()
+    [EFFECTIVE, BACKUP, MODULES, &of_types, INERT, NEWER_SERVERS].concat()
 });
 
 /// The definition of one directive.

@@ -108,6 +108,8 @@ pub struct ImportSettings {
     pub aof_name: String,
     /// Whether an append-only file may end in the middle of a command.
     pub allows_truncated: bool,
+    /// How many bytes may be dropped from its end, starting at a corrupt command.
+    pub corrupt_tail_bytes_max: u64,
 }
 
 /// TLS settings, including the port.
@@ -530,6 +532,11 @@ pub enum EvictionPolicy {
 }
 
 impl EvictionPolicy {
+    /// Whether it evicts any keys.
+    pub(crate) fn evicts(self) -> bool {
+        self != Self::NoEviction
+    }
+
     pub(crate) const ALL: [Self; 10] = [
         Self::VolatileLru,
         Self::VolatileLfu,

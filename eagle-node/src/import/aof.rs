@@ -12,18 +12,24 @@
 
 use std::{
     fs::{self, File},
-    io::{Read, Seek, SeekFrom},
+    io::{self, Read, Seek, SeekFrom},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
+use eagle_shard::rdb::format::COMPRESSED_MAGIC;
+
 use super::{
-    error::{AofTruncation, ImportError},
+    error::{AofTruncation, CorruptTail, ImportError},
     rdb::{self, LoadOptions, LoadSummary},
     replayer::CommandReplayer,
 };
-use crate::client::{
-    request_parser::{RequestParser, iter_args},
-    sharded_loader::ShardedLoader,
+use crate::{
+    client::{
+        request_parser::{RequestParser, iter_args},
+        sharded_loader::ShardedLoader,
+    },
+    config::ImportSettings,
 };
 
 /// The files listed in an AOF manifest, oldest first.
@@ -64,7 +70,7 @@ pub(super) fn load(
     files: &[PathBuf],
     mut loader: Option<&mut ShardedLoader>,
     options: LoadOptions<'_>,
-    allows_truncated: bool,
+    settings: &ImportSettings,
 ) -> Result<(u64, LoadSummary), ImportError> {
     let (mut commands, mut all, mut base_offset) = (0, LoadSummary::default(), options.base_offset);
     for (number, path) in (1..).zip(files) {
@@ -73,7 +79,8 @@ pub(super) fn load(
         let mut magic = Vec::new();
         file.by_ref().take(6).read_to_end(&mut magic).map_err(failed)?;
         let mut start = 0;
-        if magic.starts_with(b"REDIS") || magic == b"VALKEY" {
+        if magic.starts_with(b"REDIS") || magic == b"VALKEY" || magic.starts_with(COMPRESSED_MAGIC)
+        {
             // Later commands may refer to keys that have since expired.
             let loaded = rdb::load_or_verify(
                 path,
@@ -97,13 +104,14 @@ pub(super) fn load(
             loader.as_deref_mut(),
             options,
             base_offset,
-            allows_truncated && is_last,
+            is_last.then_some(settings),
         )?;
         base_offset += fs::metadata(path).map_or(0, |metadata| metadata.len());
     }
     Ok((commands, all))
 }
 
+/// Only the last file has `tail_settings`, and may have a truncated or corrupt end.
 fn load_commands(
     mut file: File,
     path: &Path,
@@ -111,13 +119,13 @@ fn load_commands(
     loader: Option<&mut ShardedLoader>,
     options: LoadOptions<'_>,
     base_offset: u64,
-    allows_truncated: bool,
+    tail_settings: Option<&ImportSettings>,
 ) -> Result<u64, ImportError> {
     let (mut requests, mut chunk, mut read) = (RequestParser::default(), vec![0; 1 << 20], start);
-    let (mut commands, mut transaction) = (0, None);
-    let mut replayer = loader.map(CommandReplayer::new);
+    let (mut commands, mut transaction, mut is_corrupt) = (0, None, false);
+    let mut replayer = loader.map(|loader| CommandReplayer::new(loader, options));
     let mut replay = |request: &[u8]| replayer.as_mut().map_or(Ok(()), |it| it.replay(request));
-    loop {
+    while !is_corrupt {
         let len = file.read(&mut chunk).map_err(|error| ImportError::unreadable(path, error))?;
         if len == 0 {
             break;
@@ -127,8 +135,9 @@ fn load_commands(
         options.loading.mark_replayed();
         loop {
             let at = read - requests.pending_bytes() as u64;
-            let invalid = |_| ImportError::InvalidAof { path: path.to_path_buf(), offset: at };
-            let Some(request) = requests.next().map_err(invalid)? else { break };
+            let next = requests.next();
+            is_corrupt = next.is_err();
+            let Ok(Some(request)) = next else { break };
             let Some(name) = iter_args(request).next() else { continue };
             commands += 1;
             // No client sees a partial transaction: none is served yet, and a transaction without
@@ -147,14 +156,51 @@ fn load_commands(
         options.loading.set_imported_bytes(base_offset + read);
     }
     let rest = requests.pending_bytes() as u64;
-    if rest > 0 || transaction.is_some() {
+    if is_corrupt {
+        drop_corrupt_tail(&file, path, read - rest, tail_settings)?;
+    } else if rest > 0 || transaction.is_some() {
         let at = transaction.map_or(read - rest, |(at, _)| at);
         let truncation = AofTruncation { path: path.to_path_buf(), offset: at };
-        if !allows_truncated {
+        if !tail_settings.is_some_and(|settings| settings.allows_truncated) {
             return Err(ImportError::TruncatedAof(truncation));
         }
         tracing::warn!("{truncation}. All commands before that are loaded (aof-load-truncated)");
     }
     replayer.map_or(Ok(()), CommandReplayer::finish)?;
     Ok(commands)
+}
+
+/// Fails unless the settings allow dropping all that follows this offset. The file is not changed.
+fn drop_corrupt_tail(
+    file: &File,
+    path: &Path,
+    offset: u64,
+    settings: Option<&ImportSettings>,
+) -> Result<(), ImportError> {
+    let Some(settings) = settings else {
+        return Err(ImportError::InvalidAof { path: path.to_path_buf(), offset });
+    };
+    let tail =
+        measure_tail(file, path, offset).map_err(|error| ImportError::unreadable(path, error))?;
+    if tail.bytes > settings.corrupt_tail_bytes_max {
+        return Err(ImportError::CorruptAofTail(tail));
+    }
+    tracing::warn!("{tail}. It is not loaded (aof-load-corrupt-tail-max-size)");
+    Ok(())
+}
+
+fn measure_tail(file: &File, path: &Path, offset: u64) -> io::Result<CorruptTail> {
+    const CHUNK_BYTES: u64 = 64 << 10;
+    let (bytes, mut zeros) = (file.metadata()?.len().saturating_sub(offset), 0);
+    while zeros < bytes {
+        let len = CHUNK_BYTES.min(bytes - zeros);
+        let mut chunk = vec![0; len as usize];
+        file.read_exact_at(&mut chunk, offset + bytes - zeros - len)?;
+        let found = chunk.iter().rev().take_while(|byte| **byte == 0).count() as u64;
+        zeros += found;
+        if found < len {
+            break;
+        }
+    }
+    Ok(CorruptTail { path: path.to_path_buf(), offset, bytes, zeros })
 }

@@ -47,6 +47,13 @@ pub(crate) enum ImportError {
     /// An AOF has something other than a command at this offset.
     #[error("'{path}': {InvalidRequest} (at byte {offset})")]
     InvalidAof { path: PathBuf, offset: u64 },
+    /// The same in the last file.
+    #[error(
+        "{0}. 'aof-load-corrupt-tail-max-size {bytes}' loads the commands before it, and drops \
+         any after it",
+        bytes = .0.bytes
+    )]
+    CorruptAofTail(CorruptTail),
     #[error("{0}: 'aof-load-truncated yes' loads the last file up to there")]
     TruncatedAof(AofTruncation),
     #[error("'{path}': {error}")]
@@ -89,6 +96,25 @@ impl fmt::Display for AofTruncation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (path, offset) = (self.path.display(), self.offset);
         write!(f, "'{path}' ends in the midst of a command, or of a transaction, at byte {offset}")
+    }
+}
+
+/// The end of an AOF, from its first invalid command on.
+#[derive(Debug)]
+pub(crate) struct CorruptTail {
+    pub(super) path: PathBuf,
+    pub(super) offset: u64,
+    pub(super) bytes: u64,
+    /// The zeros at its end, which a power failure may leave. They hold no commands.
+    pub(super) zeros: u64,
+}
+
+impl fmt::Display for CorruptTail {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { path, offset, bytes, zeros } = self;
+        write!(f, "'{}': {InvalidRequest} (at byte {offset}). ", path.display())?;
+        write!(f, "The rest of the file has {bytes} bytes")?;
+        if *zeros > 0 { write!(f, ", and ends in {zeros} zeros") } else { Ok(()) }
     }
 }
 

@@ -259,6 +259,7 @@ impl ImportPlan {
     ) -> Result<(u64, LoadSummary), ImportError> {
         let options = LoadOptions {
             skips_unknown: config.import.skips_unknown,
+            may_evict: config.maxmemory_policy.evicts(),
             ignores_checksums: !config.rdbchecksum,
             expires_before: unix_ms(),
             loading,
@@ -270,9 +271,7 @@ impl ImportPlan {
             ImportSource::Snapshot(path) | ImportSource::Rewind(path) => {
                 Ok((0, rdb::load_or_verify(path, loader, options)?))
             }
-            ImportSource::Aof(files, _) => {
-                aof::load(files, loader, options, config.import.allows_truncated)
-            }
+            ImportSource::Aof(files, _) => aof::load(files, loader, options, &config.import),
         }
     }
 

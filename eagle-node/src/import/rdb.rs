@@ -34,6 +34,8 @@ use crate::{
 pub(crate) struct LoadOptions<'a> {
     /// Skip data of unknown types.
     pub(crate) skips_unknown: bool,
+    /// The node has an eviction policy.
+    pub(crate) may_evict: bool,
     /// Ignore its checksums.
     pub(crate) ignores_checksums: bool,
     /// Skip keys that have expired by this time, in Unix milliseconds.
@@ -111,7 +113,7 @@ fn verify_items(file: &File, options: LoadOptions<'_>) -> Result<LoadSummary, Sn
     let bytes = rdb_reader::read(file, options.ignores_checksums, &mut sinks, &|_| ())?;
     let [mut refused, more] = sinks;
     refused.merge(more);
-    if !refused.is_empty() && !options.skips_unknown {
+    if refused.stops_load(options.skips_unknown, options.may_evict) {
         return Err(SnapshotLoadError::Refused(refused));
     }
     Ok(LoadSummary { bytes, ..LoadSummary::default() })
@@ -178,7 +180,7 @@ fn load_items(
     if all.empty_collections > 0 {
         tracing::warn!("{} collections had no element and were left out", all.empty_collections);
     }
-    if !all.refused.is_empty() && !options.skips_unknown {
+    if all.refused.stops_load(options.skips_unknown, options.may_evict) {
         return Err(SnapshotLoadError::Refused(all.refused));
     }
     sharded_loader.wait_for_replies()?;
@@ -203,7 +205,8 @@ impl RdbItemSink for ItemLoader<'_> {
     ) -> Result<(), SnapshotLoadError> {
         self.loaded.refused.record(&item);
         // After a refusal without `skip-unknown`, nothing more is loaded: the rest is only counted.
-        let keeps_loading = self.options.skips_unknown || self.loaded.refused.is_empty();
+        let keeps_loading =
+            !self.loaded.refused.stops_load(self.options.skips_unknown, self.options.may_evict);
         match item {
             RdbItem::Aux { name, text } if name == AUX_SEARCH && keeps_loading => {
                 let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();

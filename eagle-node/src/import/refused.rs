@@ -8,6 +8,11 @@ use eagle_shard::rdb::{
     snapshot::{KeyContent, RdbItem, RdbKey},
 };
 
+use crate::{
+    client::pipeline::{BLESS_DROPPED, BLESS_REFUSED},
+    log::pluralize,
+};
+
 /// So many items are named in the log, and the second number in an error.
 const LOGGED_MAX: usize = 1000;
 const SHOWN_MAX: usize = 5;
@@ -42,17 +47,29 @@ pub(crate) struct RefusedData {
     counts: BTreeMap<String, u64>,
     /// The first descriptions.
     descriptions: Vec<String>,
+    /// The number of keys that `BLESS` has protected from eviction, and one of them.
+    blessed: Option<(u64, Vec<u8>)>,
 }
 
 impl RefusedData {
+    /// Whether no data is left out.
     pub(crate) fn is_empty(&self) -> bool {
         self.counts.is_empty()
+    }
+
+    /// Whether the load must fail. A blessed key needs no protection unless the node evicts keys.
+    pub(crate) fn stops_load(&self, skips_unknown: bool, may_evict: bool) -> bool {
+        !skips_unknown && (!self.is_empty() || may_evict && self.blessed.is_some())
     }
 
     /// Adds the refusals of an item, if it has any.
     pub(crate) fn record(&mut self, item: &RdbItem) {
         for (name, description) in refusals(item) {
-            self.merge(Self { counts: [(name, 1)].into(), descriptions: vec![description] });
+            let (counts, descriptions) = ([(name, 1)].into(), vec![description]);
+            self.merge(Self { counts, descriptions, blessed: None });
+        }
+        if let RdbItem::Key(RdbKey { is_blessed: true, name, .. }) = item {
+            self.blessed.get_or_insert_with(|| (0, name.clone())).0 += 1;
         }
     }
 
@@ -64,10 +81,17 @@ impl RefusedData {
         self.add_counts(other.counts);
         self.descriptions.extend(other.descriptions);
         self.descriptions.truncate(LOGGED_MAX);
+        if let Some((count, key)) = other.blessed {
+            self.blessed.get_or_insert((0, key)).0 += count;
+        }
     }
 
-    /// Logs what `skip-unknown` has left out.
+    /// Logs what the load has left out.
     pub(crate) fn log_skipped(&self) {
+        if let Some((count, key)) = &self.blessed {
+            let (keys, key) = (pluralize(*count, "blessed key"), key.escape_ascii());
+            tracing::warn!("The snapshot has {keys}, such as '{key}'. {BLESS_DROPPED}");
+        }
         let totals = self.counts.iter().map(|(name, count)| format!("{count} of {name}"));
         for text in self.descriptions.iter().cloned().chain(totals) {
             tracing::warn!("Left out (skip-unknown): {text}");
@@ -80,6 +104,9 @@ impl RefusedData {
 
 impl fmt::Display for RefusedData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some((_, key)) = self.blessed.as_ref().filter(|_| self.is_empty()) {
+            return write!(f, "cannot load key '{}': {BLESS_REFUSED}", key.escape_ascii());
+        }
         let shown = &self.descriptions[..self.descriptions.len().min(SHOWN_MAX)];
         write!(f, "cannot load {}", shown.join("; "))?;
         if let more @ 1.. = self.counts.values().sum::<u64>() - shown.len() as u64 {

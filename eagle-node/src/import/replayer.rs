@@ -7,6 +7,7 @@
 use eagle_resp::encode;
 use eagle_shard::slot::SlotId;
 
+use super::rdb::LoadOptions;
 use crate::{
     client::{pipeline::PipelineError, request_parser::iter_args, sharded_loader::ShardedLoader},
     core::transaction::multi::stream_parts::is_independent,
@@ -28,7 +29,10 @@ pub(super) struct CommandReplayer<'l> {
 
 impl<'l> CommandReplayer<'l> {
     /// Starts in database 0.
-    pub(super) fn new(loader: &'l mut ShardedLoader) -> Self {
+    pub(super) fn new(loader: &'l mut ShardedLoader, options: LoadOptions<'_>) -> Self {
+        for core in 0..loader.cores() {
+            loader.pipeline(core).set_skip_rules(options.skips_unknown, options.may_evict);
+        }
         let (select, has_selected) = (encode(&[b"SELECT", b"0"]), vec![false; loader.cores()]);
         Self { loader, run_len: 0, select, has_selected }
     }

@@ -144,7 +144,10 @@ fn open(path: &Path) -> Result<File, String> {
 
 fn exit_code(error: &RdbError) -> u8 {
     match error.reason {
-        RdbErrorKind::NotRdb | RdbErrorKind::Version(_) | RdbErrorKind::Unreadable(_) => 2,
+        RdbErrorKind::NotRdb
+        | RdbErrorKind::Compressed
+        | RdbErrorKind::Version(_)
+        | RdbErrorKind::Unreadable(_) => 2,
         _ => 1,
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! - `read` parses all encodings of Redis 2.8 to 8.8 and Valkey 9, including the compact ones
 //!   (`packed`), also under any later version number;
+//! - `newer_types` converts or refuses what Redis 8.12 and Valkey 9.2 have added;
 //! - `write` produces the plain encodings that Redis 7.0 and later read; a hash with expiring
 //!   fields depends on the [`RdbFormat`];
 //! - `stream` does both for streams, and `module` and `native` for the registered types;
@@ -21,6 +22,7 @@
 //! The byte formats are those of Redis 7.2, of 8.2 for expiring fields, of 8.8 for newer streams,
 //! and of Valkey 9.
 
+use newer_types::{HashTemplates, NewerType};
 use stream::StreamValue;
 
 use crate::{
@@ -39,6 +41,7 @@ mod functions;
 mod items;
 pub(crate) mod module;
 pub(crate) mod native;
+mod newer_types;
 mod packed;
 pub(crate) mod read;
 mod refusal;
@@ -195,7 +198,20 @@ pub enum PayloadError {
 /// The payload is invalid.
 pub fn load(payload: &[u8]) -> Result<RdbValue, PayloadError> {
     let (value, dialect, error) = open_payload(payload).ok_or(PayloadError::Checksum)?;
-    read::value(value, dialect).ok_or(error)
+    match newer_value(payload) {
+        Some((_, value)) => value.or(Err(PayloadError::Malformed)),
+        None => read::value(value, dialect).ok_or(error),
+    }
+}
+
+/// Reads a payload if it has one of the [`newer_types`], without checking its checksum.
+fn newer_value(payload: &[u8]) -> Option<(NewerType, Result<RdbValue, DecodeError>)> {
+    let (contents, footer) = payload.split_last_chunk::<FOOTER_BYTES>()?;
+    let version = u16::from_le_bytes(*footer.first_chunk()?);
+    let (newer, mut reader) = NewerType::of_payload(contents, version.into())?;
+    let value = newer.read(&mut reader, &HashTemplates::default());
+    let whole = |value| reader.0.is_empty().then_some(value).ok_or(DecodeError::CONTENTS);
+    Some((newer, value.and_then(whole)))
 }
 
 /// Checks a payload's footer, in which a checksum of 0 means none. Returns its contents, their
@@ -245,9 +261,13 @@ pub fn registered_type(payload: &[u8]) -> Option<&'static DataType> {
     }
 }
 
-/// Why the module value in a payload cannot be loaded under a key. `None` for all other payloads.
+/// Why the value of a module or of a newer server cannot be loaded under a key. `None` for all
+/// other payloads.
 #[must_use]
-pub fn module_refusal(key: &[u8], payload: &[u8]) -> Option<RefusedKey> {
+pub fn payload_refusal(key: &[u8], payload: &[u8]) -> Option<RefusedKey> {
+    if let Some((newer, value)) = newer_value(payload) {
+        return value.err().map(|reason| newer.refusal(key, reason));
+    }
     let value = read::RdbReader(payload.strip_prefix(&[kind::MODULE])?);
     let reason = module::read(&mut { value }).err()?;
     Some(module::refusal(key, { value }.number()?, reason))

@@ -246,7 +246,11 @@ fn valkey_fields(reader: &mut RdbReader<'_>) -> Option<Vec<ExpiringField>> {
     let field = |_| {
         let (field, value) = (reader.string()?, reader.string()?);
         let time = i64::from_le_bytes(reader.chunk()?);
-        Some((field, value, u64::try_from(time).ok().map(UnixMs)))
+        Some((
+            field,
+            value,
+            u64::try_from(time).ok().map(|ms| UnixMs(ms).min(UnixMs::FIELD_EXPIRY_MAX)),
+        ))
     };
     (0..count).map(field).collect()
 }

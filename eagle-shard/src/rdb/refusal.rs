@@ -19,9 +19,23 @@ pub enum DecodeError {
     /// The text of a document is malformed, or exceeds a limit.
     #[error("{0}")]
     Json(JsonError),
-    /// It is a set of Dragonfly in which a member expires.
-    #[error("members of a set cannot expire in EagleDB")]
+    /// It is a set of Redis 8.12 or Dragonfly in which a member expires.
+    #[error(
+        "members of a set cannot expire in EagleDB. Clear their expiry first, in Redis with \
+         SPERSIST"
+    )]
     ExpiringMembers,
+    /// It is a compressed bitmap of Redis 8.12.
+    #[error(
+        "EagleDB has no Roaring bitmaps. Delete it, or rebuild it under 'bitmap-default-roaring no'"
+    )]
+    RoaringBitmap,
+    /// It is a path hash of Valkey 9.2.
+    #[error("EagleDB has no path hashes. Copy its data to plain hashes, and delete it")]
+    PathHash,
+    /// It is a count-min sketch of Redis 8.12 with 64-bit counters.
+    #[error("EagleDB has no counters of 8 bytes. Delete it, or rebuild it with 'CELL_SIZE 4'")]
+    WideCounters,
     /// It is beyond the limits of the previous release, and the upgrade is not finalized.
     #[error("its size needs 'eagle-node upgrade finalize'")]
     Oversized,

@@ -27,7 +27,11 @@ fn read(bytes: &[u8]) -> Result<(), RdbError> {
             RdbItem::End { .. } => return Ok(()),
             RdbItem::Key(key) => match key.value {
                 KeyContent::Payload(payload) => {
-                    assert!(payload.len() <= bytes.len() + 11, "a payload is larger than the file");
+                    // The newer types of hashes and sets are converted, and so decompressed.
+                    let is_converted =
+                        snapshot.has_later_version() && matches!(key.kind, "hash" | "set");
+                    let len_max = if is_converted { size_max } else { bytes.len() + 11 };
+                    assert!(payload.len() <= len_max, "a payload is larger than the file");
                     // Load it as a core would. Either result is fine.
                     let _ = load(&payload);
                 }

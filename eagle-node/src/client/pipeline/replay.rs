@@ -31,11 +31,23 @@ const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
     ("RESTORE-ASKING", "ERR Bad data format"),
 ];
 
+/// `RESTORE` reports an unsupported value of a later RDB version as a wrong version.
+const REFUSED_PAYLOAD: [(&str, &str); 2] = [("RESTORE", "ERR"), ("RESTORE-ASKING", "ERR")];
+
+/// The error and the warning for a key that Redis protects from eviction.
+pub(crate) const BLESS_REFUSED: &str = "EagleDB cannot protect a key from eviction (BLESS). Set \
+    'maxmemory-policy noeviction', or drop the protection with 'skip-unknown yes'";
+pub(crate) const BLESS_DROPPED: &str =
+    "EagleDB has no BLESS, so an eviction policy treats such keys like all others";
+
 /// The state for replaying commands over a pipeline, which is a client connection to a core of this
 /// node. It numbers its requests from 1, and `tolerated_errors` lists those that may fail.
 #[derive(Debug)]
 pub(super) struct ReplayState {
     skips_unknown: bool,
+    /// `BLESS` is skipped.
+    drops_bless: bool,
+    has_dropped_bless: bool,
     /// Counts of skipped commands, by name.
     skipped_counts: BTreeMap<String, u64>,
     /// The argument of the last `SELECT`.
@@ -50,6 +62,8 @@ impl ReplayState {
         let db = b"0".to_vec();
         Self {
             skips_unknown,
+            drops_bless: false,
+            has_dropped_bless: false,
             skipped_counts: BTreeMap::new(),
             db,
             is_in_transaction: false,
@@ -59,8 +73,10 @@ impl ReplayState {
 }
 
 impl CommandPipeline {
-    /// Sets whether commands that this node lacks are skipped.
-    pub(crate) fn set_skips_unknown(&mut self, skips_unknown: bool) {
+    /// Sets whether commands that this node lacks are skipped. `BLESS` is also skipped if the node
+    /// evicts no keys.
+    pub(crate) fn set_skip_rules(&mut self, skips_unknown: bool, may_evict: bool) {
+        self.replay.drops_bless = skips_unknown || !may_evict;
         self.replay.skips_unknown = skips_unknown;
     }
 
@@ -94,6 +110,12 @@ impl CommandPipeline {
     /// Sends a command that another server has executed.
     pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         let Some(name) = iter_args(request).next() else { return Ok(()) };
+        if self.replay.drops_bless && is_keyword(name, "BLESS") {
+            if !std::mem::replace(&mut self.replay.has_dropped_bless, true) {
+                tracing::warn!("Commands that bless keys are left out. {BLESS_DROPPED}");
+            }
+            return Ok(());
+        }
         // Only the commands of modules are translated or may fail, and their names have a dot.
         if !self.replay.skips_unknown && !name.contains(&b'.') {
             return self.send(request);
@@ -113,19 +135,21 @@ impl CommandPipeline {
             self.count_skipped(name);
             return Ok(());
         }
+        let mut tolerated = &TOLERATED_IF_SKIPPING[..];
         match argv[..] {
             [_] if is_keyword(name, "MULTI") => self.replay.is_in_transaction = true,
             [_] if is_keyword(name, "EXEC") => self.replay.is_in_transaction = false,
             [_, db] if is_keyword(name, "SELECT") => self.replay.db = db.to_vec(),
             [_, key, _, payload, ..] if is_restore(name) => {
-                if let Some(refused) = rdb::module_refusal(key, payload) {
+                if let Some(refused) = rdb::payload_refusal(key, payload) {
                     tracing::warn!("Left out (skip-unknown): {refused}");
+                    tolerated = &REFUSED_PAYLOAD;
                 }
             }
             _ => {}
         }
         let Some((key, db)) = overwritten_key(&argv, &self.replay.db) else {
-            return self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING);
+            return self.send_tolerating(request, name, tolerated);
         };
         // The old value is deleted even if the new one was skipped.
         let mut before = vec![encode(&[b"DEL", key])];
@@ -138,7 +162,7 @@ impl CommandPipeline {
             self.send(&encode(&[b"MULTI"]))?;
         }
         before.iter().try_for_each(|request| self.send(request))?;
-        self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING)?;
+        self.send_tolerating(request, name, tolerated)?;
         if needs_transaction { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
     }
 
@@ -190,6 +214,16 @@ impl CommandPipeline {
             self.replies.lock().tolerated_errors.push_back((self.sent + 1, line));
         }
         self.send(request)
+    }
+}
+
+/// The error reply to a request, with its cause and remedy where the reply lacks them.
+pub(super) fn explain_error(argv: &[&[u8]], line: &str) -> String {
+    match *argv {
+        [name, ..] if is_keyword(name, "BLESS") => BLESS_REFUSED.to_owned(),
+        [name, key, _, payload, ..] if is_restore(name) => rdb::payload_refusal(key, payload)
+            .map_or_else(|| line.to_owned(), |refused| format!("{line}: {refused}")),
+        _ => line.to_owned(),
     }
 }
 

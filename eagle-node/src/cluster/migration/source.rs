@@ -293,6 +293,7 @@ impl SlotMigrator {
             lower_priority();
             let options = LoadOptions {
                 skips_unknown: false,
+                may_evict: false,
                 ignores_checksums: false,
                 expires_before: 0,
                 loading: &LoadingProgress::default(),

@@ -41,7 +41,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("activerehashing", ValueFormat::Flag, "yes"),
     inert("always-show-logo", ValueFormat::Flag, "no").startup_only(),
     inert("aof-disable-auto-gc", ValueFormat::Flag, "no"),
-    inert("aof-load-corrupt-tail-max-size", ValueFormat::Integer(0, MAX), "0"),
     inert("aof-rewrite-incremental-fsync", ValueFormat::Flag, "yes"),
     inert("aof-timestamp-enabled", ValueFormat::Flag, "no"),
     inert("aof-use-rdb-preamble", ValueFormat::Flag, "yes"),

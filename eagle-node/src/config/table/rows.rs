@@ -815,6 +815,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "load such files even if the last command is truncated")
         .long("Load append-only files even if the last command is truncated, and skip that \
                command."),
+    live("aof-load-corrupt-tail-max-size", ValueFormat::Integer(0, i64::MAX), "0",
+        ConfigField::U64(field!(import.corrupt_tail_bytes_max)),
+        "bytes to drop from a corrupt end of such files")
+        .long("Load the last append-only file up to its first corrupt command, if that drops at \
+               most this many bytes."),
     live("script-undeclared-keys", ValueFormat::Flag, "yes",
         ConfigField::Flag(field!(script_undeclared_keys)),
         "let scripts use keys that they do not declare")

@@ -15,7 +15,7 @@ use crate::config::Config;
 /// The replacement for a secret.
 pub const REDACTED: &[u8] = b"(redacted)";
 /// Directives whose values are secret.
-const SECRET_DIRECTIVES: [&str; 8] = [
+const SECRET_DIRECTIVES: [&str; 9] = [
     "requirepass",
     "masterauth",
     "cluster-secret",
@@ -23,6 +23,7 @@ const SECRET_DIRECTIVES: [&str; 8] = [
     "masteruser",
     "primaryuser",
     "tls-key-file-pass",
+    "tls-alt-key-file-pass",
     "tls-client-key-file-pass",
 ];
 

@@ -4,9 +4,12 @@
 use std::{collections::VecDeque, os::fd::RawFd, sync::Arc};
 
 use super::batches::RequestBatch;
-use crate::client::{
-    LoopbackListeners,
-    pipeline::{CommandPipeline, PipelineError},
+use crate::{
+    client::{
+        LoopbackListeners,
+        pipeline::{CommandPipeline, PipelineError},
+    },
+    config::Config,
 };
 
 /// The connections to the cores, which are opened on first use.
@@ -26,11 +29,11 @@ impl BatchApplier {
         Self { listeners, pipelines, in_flight: VecDeque::new(), last_core: 0 }
     }
 
-    /// Sends a batch. With `skips_unknown`, commands that this node lacks are skipped.
+    /// Sends a batch. The configuration decides which commands are skipped.
     pub(super) fn send(
         &mut self,
         batch: &RequestBatch,
-        skips_unknown: bool,
+        config: &Config,
     ) -> Result<(), PipelineError> {
         let last = std::mem::replace(&mut self.last_core, batch.core);
         if last != batch.core && self.in_flight.is_empty() {
@@ -40,7 +43,7 @@ impl BatchApplier {
             Some(pipeline) => pipeline,
             none => none.insert(CommandPipeline::open_without_reader(&self.listeners, batch.core)?),
         };
-        pipeline.set_skips_unknown(skips_unknown);
+        pipeline.set_skip_rules(config.import.skips_unknown, config.maxmemory_policy.evicts());
         match batch.transaction_count {
             Some(count) => pipeline.replay_batch(batch.requests_with_shards(), count)?,
             None => batch.requests().try_for_each(|request| pipeline.replay(request))?,

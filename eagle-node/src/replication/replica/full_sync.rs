@@ -179,6 +179,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u
     }
     let options = LoadOptions {
         skips_unknown: config.import.skips_unknown,
+        may_evict: config.maxmemory_policy.evicts(),
         ignores_checksums: !config.rdbchecksum,
         // The primary decides when keys expire.
         expires_before: 0,

@@ -251,7 +251,7 @@ impl PrimaryLink {
                     self.report_up(&position, was_full_sync, config)?;
                 }
                 LinkAction::Apply(batch) => {
-                    let sent = self.applier.send(&batch, config.import.skips_unknown);
+                    let sent = self.applier.send(&batch, config);
                     sent.map_err(|error| self.diverge(error))?;
                 }
                 LinkAction::SavePosition(saved) => self.context.save_position(saved),

@@ -183,8 +183,9 @@ impl RdbItemSink for RdbVerifier<'_> {
     ) -> Result<(), LinkError> {
         let mut refused = RefusedData::default();
         refused.record(&item);
+        let may_evict = self.config.maxmemory_policy.evicts();
         match item {
-            _ if !refused.is_empty() && !self.config.import.skips_unknown => {
+            _ if refused.stops_load(self.config.import.skips_unknown, may_evict) => {
                 Err(LinkError::Refused(refused))
             }
             RdbItem::Database(number) if number >= u64::from(self.config.databases) => {

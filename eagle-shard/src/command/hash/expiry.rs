@@ -13,7 +13,7 @@ use ahash::AHashSet;
 
 use super::{
     HASH_DEFAULTS, existing_fields, fetch_fields, find_for_write,
-    options::{FieldCommand, FieldOptions, FieldTtl, parse_time},
+    options::{FarExpiry, FieldCommand, FieldOptions, FieldTtl, parse_time},
 };
 use crate::{
     call::{Call, KeyRef, UnixMs},
@@ -266,8 +266,11 @@ fn hexpire_generic(
     format: ExpiryFormat,
 ) -> Result<(), Error> {
     let (key, found) = find_hash(shard, call)?;
-    let time = parse_time(call, format, call.arg(2)?)?;
-    let Some(options) = FieldOptions::parse(call, FieldCommand::Expire)? else { return Ok(()) };
+    let far = FarExpiry::of(shard);
+    let time = parse_time(call, format, call.arg(2)?, far)?;
+    let Some(options) = FieldOptions::parse(call, FieldCommand::Expire, far)? else {
+        return Ok(());
+    };
     let (conditions, deletes) = (options.conditions(), time <= shard.field_expiry_time());
     let (mut replies, mut changed) = (Vec::with_capacity(options.field_args.len()), Vec::new());
     let mut seen = AHashSet::with_capacity(options.field_args.len());
@@ -434,7 +437,9 @@ fn hgetdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn hgetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (key, found) = find_hash(shard, call)?;
-    let Some(options) = FieldOptions::parse(call, FieldCommand::Get)? else { return Ok(()) };
+    let Some(options) = FieldOptions::parse(call, FieldCommand::Get, FarExpiry::of(shard))? else {
+        return Ok(());
+    };
     let (fields, ttl) = (options.field_args, options.ttl);
     let mut values = values(shard, found, &fields);
     if matches!(ttl, FieldTtl::ExpireAt(time) if time <= shard.field_expiry_time()) {
@@ -458,7 +463,9 @@ fn hgetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let Some(options) = FieldOptions::parse(call, FieldCommand::Set)? else { return Ok(()) };
+    let Some(options) = FieldOptions::parse(call, FieldCommand::Set, FarExpiry::of(shard))? else {
+        return Ok(());
+    };
     let FieldOptions { field_args, ttl, must_exist, .. } = options;
     let (key, found) = find_hash(shard, call)?;
     let has_field =
@@ -518,9 +525,11 @@ fn plan_expire(
     call: &mut Call<'_>,
     format: ExpiryFormat,
 ) -> Result<(), Error> {
-    let time = parse_time(call, format, call.arg(2)?).ok();
-    let options =
-        FieldOptions::parse(call, FieldCommand::Expire).ok().flatten().unwrap_or_default();
+    let time = parse_time(call, format, call.arg(2)?, FarExpiry::Clamp).ok();
+    let options = FieldOptions::parse(call, FieldCommand::Expire, FarExpiry::Clamp)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     fetch_fields(value, call, options.field_args.into_iter(), FieldChange::SetExpiry(time))
 }
 
@@ -529,7 +538,8 @@ fn plan_with_options(
     call: &mut Call<'_>,
     command: FieldCommand,
 ) -> Result<(), Error> {
-    let options = FieldOptions::parse(call, command).ok().flatten().unwrap_or_default();
+    let options =
+        FieldOptions::parse(call, command, FarExpiry::Clamp).ok().flatten().unwrap_or_default();
     let change = match options.ttl {
         FieldTtl::ExpireAt(time) => FieldChange::SetExpiry(Some(time)),
         FieldTtl::Keep => FieldChange::KeepExpiry,

@@ -8,10 +8,8 @@ use crate::{
         expiry::ExpireConditions,
     },
     error::Error,
+    shard::Shard,
 };
-
-/// The latest time at which a field may expire.
-const FIELD_EXPIRY_MS_MAX: u64 = (1 << 46) - 2;
 
 const EXPIRY_FORMATS: [(&str, ExpiryFormat); 4] = [
     ("EX", ExpiryFormat::EX),
@@ -48,6 +46,21 @@ pub(super) enum FieldCommand {
     Set,
 }
 
+/// What happens to a time after [`UnixMs::FIELD_EXPIRY_MAX`]. A planner always clamps it, which at
+/// worst fetches records for a command that then fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FarExpiry {
+    Refuse,
+    Clamp,
+}
+
+impl FarExpiry {
+    /// For the current command. What another server has executed must not fail here.
+    pub(super) fn of(shard: &Shard) -> Self {
+        if shard.exec_options.is_replicated { Self::Clamp } else { Self::Refuse }
+    }
+}
+
 /// How the command changes the TTLs of the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum FieldTtl {
@@ -72,7 +85,11 @@ pub(super) struct FieldOptions<'a> {
 
 impl<'a> FieldOptions<'a> {
     /// Parses the arguments. `None` if one is unknown: then the error reply is written.
-    pub(super) fn parse(call: &mut Call<'a>, command: FieldCommand) -> Result<Option<Self>, Error> {
+    pub(super) fn parse(
+        call: &mut Call<'a>,
+        command: FieldCommand,
+        far: FarExpiry,
+    ) -> Result<Option<Self>, Error> {
         let mut options = Self::default();
         let mut at = if command == FieldCommand::Expire { 3 } else { 2 };
         while let Some(option) = call.args.get(at) {
@@ -85,7 +102,9 @@ impl<'a> FieldOptions<'a> {
                     }
                     1
                 }
-                FieldCommand::Get | FieldCommand::Set => options.parse_ttl(call, at, command)?,
+                FieldCommand::Get | FieldCommand::Set => {
+                    options.parse_ttl(call, at, command, far)?
+                }
             };
             if consumed == 0 {
                 let name = option.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -146,6 +165,7 @@ impl<'a> FieldOptions<'a> {
         call: &Call<'_>,
         at: usize,
         command: FieldCommand,
+        far: FarExpiry,
     ) -> Result<usize, Error> {
         let (bare_name, bare, twice) = match command {
             FieldCommand::Set => ("KEEPTTL", FieldTtl::Keep, SET_TTL_TWICE),
@@ -164,7 +184,7 @@ impl<'a> FieldOptions<'a> {
             return Ok(1);
         };
         let amount = call.args.get(at + 1).ok_or(TIME_MISSING)?;
-        self.ttl = FieldTtl::ExpireAt(parse_time(call, format, amount)?);
+        self.ttl = FieldTtl::ExpireAt(parse_time(call, format, amount, far)?);
         Ok(2)
     }
 }
@@ -174,12 +194,15 @@ pub(super) fn parse_time(
     call: &Call<'_>,
     format: ExpiryFormat,
     text: &[u8],
+    far: FarExpiry,
 ) -> Result<UnixMs, Error> {
     let amount = integer(text)?;
     if amount < 0 {
         return Err(Error::Message("ERR invalid expire time, must be >= 0"));
     }
-    let time =
-        format.to_unix_ms(amount, call.now).filter(|time| *time as u64 <= FIELD_EXPIRY_MS_MAX);
-    time.map(unix_ms).ok_or(Error::InvalidExpire(call.spec.name))
+    match format.to_unix_ms(amount, call.now).map(unix_ms) {
+        Some(time) if time <= UnixMs::FIELD_EXPIRY_MAX => Ok(time),
+        Some(_) if far == FarExpiry::Clamp => Ok(UnixMs::FIELD_EXPIRY_MAX),
+        _ => Err(Error::InvalidExpire(call.spec.name)),
+    }
 }

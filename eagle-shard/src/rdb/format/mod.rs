@@ -42,6 +42,8 @@ use crate::spec::DataType;
 
 /// Length of the magic string and version.
 pub const MAGIC_BYTES: usize = 9;
+/// The start of a file that Valkey 9.2 has compressed as a whole.
+pub const COMPRESSED_MAGIC: &[u8] = b"VCS";
 
 impl RdbFormat {
     /// The magic string and the oldest version that has these types. A server that does not know
@@ -59,6 +61,10 @@ impl RdbFormat {
 
 /// Opcodes, which appear in place of a value type.
 pub mod opcode {
+    /// The next key is protected from eviction, by `BLESS` of Redis 8.12.
+    pub const BLESSED: u8 = 241;
+    /// The field names that hashes share, since Redis 8.10.
+    pub const HASH_TEMPLATE: u8 = 242;
     /// Module metadata of the next key, which Redis 8.6 and later write before the type. Valkey
     /// uses this number for slots being imported.
     pub const KEY_META: u8 = 243;

@@ -14,6 +14,7 @@ use super::{
     source::RdbSource,
 };
 use crate::{
+    call::UnixMs,
     spec::DataType,
     value::stream::{IdText, StreamId},
 };
@@ -137,7 +138,17 @@ impl<R: Read> RdbParser<R> {
             kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => "HSET",
             _ => "ZADD",
         };
-        self.emit_elements(kind, ElementBatcher { name, key, items: Vec::new(), bytes: 0, emit })
+        let mut batcher = ElementBatcher { name, key, items: Vec::new(), bytes: 0, emit };
+        match self.converted_items.take() {
+            Some(fields) if kind == kind::HASH => {
+                for (field, value) in fields.pairs() {
+                    batcher.push([field.to_vec(), value.to_vec()])?;
+                }
+            }
+            Some(members) => members.iter().try_for_each(|it| batcher.push([it.to_vec()]))?,
+            None => return self.emit_elements(kind, batcher),
+        }
+        batcher.send()
     }
 
     /// Emits a list, set, hash or sorted set.
@@ -197,10 +208,21 @@ impl<R: Read> RdbParser<R> {
     }
 }
 
-/// A file as the input of a registered type, with the error that has ended it.
-struct FileInput<'s, R> {
+/// A file as the input of a decoder, with the error that has ended it.
+pub(super) struct FileInput<'s, R> {
     source: &'s mut RdbSource<R>,
     error: Option<RdbError>,
+}
+
+impl<'s, R: Read> FileInput<'s, R> {
+    pub(super) fn new(source: &'s mut RdbSource<R>) -> Self {
+        Self { source, error: None }
+    }
+
+    /// The error of the file if it has had one, and otherwise this one.
+    pub(super) fn into_error(self, reason: RdbErrorKind) -> RdbError {
+        self.error.unwrap_or_else(|| self.source.error(reason))
+    }
 }
 
 impl<R: Read> RdbInput for FileInput<'_, R> {
@@ -245,12 +267,11 @@ fn emit_converted<E: From<RdbError>>(
     convert: CommandConverter,
     emit: CommandSink<'_, E>,
 ) -> Result<(), E> {
-    let (mut input, mut emitted) = (FileInput { source, error: None }, Ok(()));
+    let (mut input, mut emitted) = (FileInput::new(source), Ok(()));
     let converted =
         convert(&mut input, key, &mut |argv| emit(argv).map_err(|error| emitted = Err(error)).ok());
     emitted?;
-    let malformed = input.source.error(RdbErrorKind::Malformed);
-    converted.ok_or_else(|| input.error.unwrap_or(malformed).into())
+    converted.ok_or_else(|| input.into_error(RdbErrorKind::Malformed).into())
 }
 
 /// Emits a module value that the parser has buffered and validated.
@@ -300,7 +321,7 @@ fn emit_expiring_hash<E: From<RdbError>>(
     let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
     let mut put = |field: &[u8], value: &[u8], expiry: Option<u64>| {
         emit(&[b"HSET", key, field, value])?;
-        match expiry {
+        match expiry.map(|ms| ms.min(UnixMs::FIELD_EXPIRY_MAX.0)) {
             None => Ok(()),
             Some(ms) => {
                 emit(&[b"HPEXPIREAT", key, ms.to_string().as_bytes(), b"FIELDS", b"1", field])

@@ -11,9 +11,10 @@
 //!   bytes read.
 //! - A file written by EagleDB can be read in parallel, in [`parts`].
 //!
-//! The byte formats are those of Redis 2.8 to 8.8 and Valkey 9, with the additions of KeyDB and
+//! The byte formats are those of Redis 2.8 to 8.12 and Valkey 9, with the additions of KeyDB and
 //! Dragonfly.
 
+mod converted;
 mod dragonfly;
 mod large;
 pub mod parts;
@@ -25,11 +26,13 @@ pub(super) use large::CommandSink;
 use std::io::Read;
 
 pub use self::large::STRING_PIECE_BYTES;
-use self::source::RdbSource;
+use self::{large::FileInput, source::RdbSource};
 use super::{
-    DecodeError, RdbDialect, RefusedKey, SearchDefinitions, VALKEY_VERSION, finish_payload,
-    format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode},
+    DecodeError, RdbDialect, RdbItems, RefusedKey, SearchDefinitions, VALKEY_VERSION,
+    finish_payload,
+    format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, COMPRESSED_MAGIC, MAGIC_BYTES, opcode},
     kind, module, native,
+    newer_types::{HashTemplates, NewerType, is_newer_redis},
     read::RdbReader,
     stream,
 };
@@ -57,6 +60,12 @@ pub enum RdbErrorKind {
     /// It is not an RDB file.
     #[error("it is no snapshot of Redis or Valkey")]
     NotRdb,
+    /// It is compressed as a whole.
+    #[error(
+        "Valkey has compressed it with LZ4 or Zstandard. Set 'rdbcompression yes' there, and write \
+         it again with SAVE or BGREWRITEAOF"
+    )]
+    Compressed,
     /// Its version is 0, or one of the other server family.
     #[error("its version {0} is none of those that are known")]
     Version(u32),
@@ -66,6 +75,9 @@ pub enum RdbErrorKind {
     /// It has a value of this unknown type under this key, which cannot be skipped.
     #[error("key '{}' has a value of the unknown type {}", .1.escape_ascii(), .0)]
     UnknownType(u8, Vec<u8>),
+    /// It has this refused value, whose end is unknown.
+    #[error("cannot load or skip {0}")]
+    UnskippableValue(Box<RefusedKey>),
     /// It has this unknown opcode after this key, which is empty if there is none.
     #[error("it has the unknown opcode {} {}", .0, describe_position(.1))]
     UnknownOpcode(u8, Vec<u8>),
@@ -136,6 +148,8 @@ pub struct RdbKey {
     pub access: Option<AccessInfo>,
     /// Whether its value is beyond the limits of EagleDB 0.1.0.
     pub is_oversized: bool,
+    /// Whether `BLESS` has protected it from eviction, which EagleDB cannot do.
+    pub is_blessed: bool,
 }
 
 impl RdbKey {
@@ -166,6 +180,10 @@ pub struct RdbParser<R> {
     dialect: RdbDialect,
     /// The large value that is read next: its key and type.
     pending_large_value: Option<(Vec<u8>, u8)>,
+    /// Its elements, if they were read already.
+    converted_items: Option<RdbItems>,
+    /// The hashes that refer to these are never part of a [`parts::KeyBatch`].
+    templates: HashTemplates,
     /// The name of the last key that was read.
     last_key: Vec<u8>,
     /// The values of modules come as payloads, however large they are.
@@ -194,6 +212,9 @@ impl<R: Read> RdbParser<R> {
         {
             (Some(digits), _) => (false, digits),
             (_, Some(digits)) => (true, digits),
+            _ if head.starts_with(COMPRESSED_MAGIC) => {
+                return Err(RdbError { offset: 0, reason: RdbErrorKind::Compressed });
+            }
             _ => return Err(not_rdb),
         };
         let version = std::str::from_utf8(digits)
@@ -209,6 +230,8 @@ impl<R: Read> RdbParser<R> {
             version,
             dialect,
             pending_large_value: None,
+            converted_items: None,
+            templates: HashTemplates::default(),
             last_key: Vec::new(),
             keeps_modules_whole: false,
             producers: Vec::new(),
@@ -259,7 +282,7 @@ impl<R: Read> RdbParser<R> {
         assert!(self.pending_large_value.is_none(), "a large value is read first");
         self.producers.clear();
         let (may_be_dragonfly, source) = (self.may_be_dragonfly(), &mut self.source);
-        let (mut expiry, mut access) = (None, None);
+        let (mut expiry, mut access, mut is_blessed) = (None, None, false);
         loop {
             let at = source.offset();
             // EagleDB's files have blocks, each followed by an auxiliary field with its checksum
@@ -280,7 +303,7 @@ impl<R: Read> RdbParser<R> {
                         source.begin_block();
                     }
                     // KeyDB writes a field between a key's expiry and its type.
-                    if expiry.is_none() && access.is_none() {
+                    if expiry.is_none() && access.is_none() && !is_blessed {
                         return Ok(RdbItem::Aux { name, text });
                     }
                 }
@@ -300,6 +323,10 @@ impl<R: Read> RdbParser<R> {
                 dragonfly::KEY_FLAGS if may_be_dragonfly => {
                     source.take_skipped(dragonfly::skip_key_flags)?;
                 }
+                opcode::BLESSED if is_newer_redis(self.version) => is_blessed = true,
+                opcode::HASH_TEMPLATE if is_newer_redis(self.version) => {
+                    read_template(source, &mut self.templates)?;
+                }
                 opcode::IDLE => access = Some(AccessInfo::IdleSeconds(source.number()?)),
                 opcode::FREQUENCY => access = Some(AccessInfo::LfuCount(source.byte()?)),
                 // -1 means that the key never expires.
@@ -312,7 +339,7 @@ impl<R: Read> RdbParser<R> {
                 opcode::END => return self.end(),
                 kind => {
                     let expiry = expiry.map(|ms| UnixMs(u64::try_from(ms).unwrap_or(0)));
-                    return self.key(kind, at, (expiry, access)).map(RdbItem::Key);
+                    return self.key(kind, at, (expiry, access, is_blessed)).map(RdbItem::Key);
                 }
             }
         }
@@ -334,7 +361,7 @@ impl<R: Read> RdbParser<R> {
         &mut self,
         kind: u8,
         at: u64,
-        (expiry, access): (Option<UnixMs>, Option<AccessInfo>),
+        (expiry, access, is_blessed): (Option<UnixMs>, Option<AccessInfo>, bool),
     ) -> Result<RdbKey, RdbError> {
         let Some(type_label) = self.type_name(kind) else {
             return Err(RdbError { offset: at, reason: self.unknown_item(kind) });
@@ -354,7 +381,7 @@ impl<R: Read> RdbParser<R> {
         } else {
             (self.value(kind, &name)?, false)
         };
-        Ok(RdbKey { name, expiry, kind: type_label, value, access, is_oversized })
+        Ok(RdbKey { name, expiry, kind: type_label, value, access, is_oversized, is_blessed })
     }
 
     /// The error for an unknown type or opcode that has just been read.
@@ -399,6 +426,9 @@ impl<R: Read> RdbParser<R> {
     }
 
     fn value(&mut self, kind: u8, name: &[u8]) -> Result<KeyContent, RdbError> {
+        if let Some(newer) = NewerType::find(kind, self.version) {
+            return self.converted_value(newer, name);
+        }
         match kind {
             dragonfly::JSON => return self.dragonfly_document(name),
             dragonfly::SET => return self.dragonfly_set(name),
@@ -432,6 +462,9 @@ impl<R: Read> RdbParser<R> {
 
     /// The `TYPE` name for an RDB value type.
     fn type_name(&self, kind: u8) -> Option<&'static str> {
+        if let Some(newer) = NewerType::find(kind, self.version) {
+            return Some(newer.name());
+        }
         // EagleDB nodes send each other native types in Valkey's format too.
         if let Some(data_type) = native::data_type(kind)
             && self.version <= u32::from(VALKEY_VERSION)
@@ -461,6 +494,14 @@ impl<R: Read> RdbParser<R> {
             _ => return None,
         })
     }
+}
+
+fn read_template(
+    source: &mut RdbSource<impl Read>,
+    templates: &mut HashTemplates,
+) -> Result<(), RdbError> {
+    let mut input = FileInput::new(source);
+    templates.read_definition(&mut input).ok_or_else(|| input.into_error(RdbErrorKind::Malformed))
 }
 
 /// Reads the auxiliary data of a module. `None` if it is empty.

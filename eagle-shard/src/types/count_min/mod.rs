@@ -25,7 +25,7 @@ pub(super) static TYPE: DataType = DataType {
     propagated_errors: &[],
     rdb: RdbCodec {
         version: 0,
-        version_max: 0,
+        version_max: value::CELL_SIZE_VERSION,
         write: value::write_rdb,
         read: value::read_rdb,
         is_oversized: value::is_oversized,

@@ -33,6 +33,8 @@ const DEPTH_MAX: u64 = 128;
 /// The same for a value of Redis. Each command visits all rows, even if none is stored.
 const IMPORTED_DEPTH_MAX: u64 = 1 << 16;
 const COUNTER_BYTES: usize = 4;
+/// The encoding version of Redis 8.12, in which the size of a counter follows the header.
+pub(super) const CELL_SIZE_VERSION: u64 = 1;
 /// The number of the only array.
 const COUNTERS: usize = 0;
 
@@ -165,11 +167,41 @@ pub(super) fn write_rdb(shard: &Shard, found: FoundKey, out: &mut dyn RdbSink) {
     sketch.pages.write_rdb(COUNTERS, sketch.bytes(), out);
 }
 
-pub(super) fn read_rdb(reader: &mut RdbReader<'_>, _: u64) -> Result<RdbValue, DecodeError> {
+pub(super) fn read_rdb(reader: &mut RdbReader<'_>, version: u64) -> Result<RdbValue, DecodeError> {
     let mut sketch = read_header(reader).ok_or(DecodeError::PARAMETERS)?;
-    let counters = rdb_string(reader, sketch.bytes()).ok_or(DecodeError::Invalid("counters"))?;
-    sketch.pages.read_rdb(COUNTERS, counters)?;
+    let cell_bytes = match (version >= CELL_SIZE_VERSION).then(|| read_unsigned(reader)) {
+        None => COUNTER_BYTES,
+        Some(Some(bytes @ (1 | 2 | 4))) => bytes as usize,
+        Some(Some(8)) => return Err(DecodeError::WideCounters),
+        Some(_) => return Err(DecodeError::PARAMETERS),
+    };
+    let counters = rdb_string(reader, sketch.bytes() / COUNTER_BYTES * cell_bytes)
+        .ok_or(DecodeError::Invalid("counters"))?;
+    if cell_bytes == COUNTER_BYTES {
+        sketch.pages.read_rdb(COUNTERS, counters)?;
+    } else {
+        widen_counters(counters, cell_bytes, &mut sketch.pages).ok_or(DecodeError::CONTENTS)?;
+    }
     Ok(rdb_value(&TYPE, &sketch.into_changes()))
+}
+
+/// Reads a string of smaller little-endian counters. Its pieces have whole counters.
+fn widen_counters(
+    mut string: RdbReader<'_>,
+    cell_bytes: usize,
+    pages: &mut SparsePages<'_>,
+) -> Option<()> {
+    let mut start = 0;
+    string.string_pieces(|piece| {
+        for cells in piece.chunks(PAGE_BYTES / COUNTER_BYTES * cell_bytes) {
+            let (mut page, len) = ([0; PAGE_BYTES], cells.len() / cell_bytes * COUNTER_BYTES);
+            for (counter, cell) in page.chunks_mut(COUNTER_BYTES).zip(cells.chunks(cell_bytes)) {
+                counter[..cell.len()].copy_from_slice(cell);
+            }
+            pages.write(COUNTERS, start, &page[..len]);
+            start += len;
+        }
+    })
 }
 
 pub(super) fn is_oversized(reader: &mut RdbReader<'_>, _: u64) -> Option<bool> {

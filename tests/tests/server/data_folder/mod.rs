@@ -1,6 +1,7 @@
 //! Tests the backups that operators make with files: `dump.rdb`, downloads, and copies of the data
 //! folder. None may silently be old, mixed, ignored or overwritten.
 
+mod newer_servers;
 mod other_servers;
 mod table;
 

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::{call, check, copy_files, files_in, new_folder, start, table::snapshot};
 
 /// A type or an opcode, followed by short strings. `#N` is the number N.
-fn item(kind: u8, words: &str) -> Vec<u8> {
+pub(super) fn item(kind: u8, words: &str) -> Vec<u8> {
     let encoded = words.split(' ').flat_map(|word| match word.strip_prefix('#') {
         Some(number) => vec![number.parse().expect("a number")],
         None => [&[word.len() as u8], word.as_bytes()].concat(),
@@ -22,18 +22,21 @@ fn item(kind: u8, words: &str) -> Vec<u8> {
     [kind].into_iter().chain(encoded).collect()
 }
 
-fn expiry(unix_ms: u64) -> Vec<u8> {
+pub(super) fn expiry(unix_ms: u64) -> Vec<u8> {
     [&[252], &unix_ms.to_le_bytes()[..]].concat()
 }
 
-fn folder_with(magic: &str, items: &[Vec<u8>]) -> Arc<TempDir> {
-    let (folder, bytes) =
-        (new_folder(), [magic.as_bytes(), &items.concat(), b"\xff", &[0; 8]].concat());
+pub(super) fn file_with(magic: &str, items: &[Vec<u8>]) -> Vec<u8> {
+    [magic.as_bytes(), &items.concat(), b"\xff", &[0; 8]].concat()
+}
+
+pub(super) fn folder_with(magic: &str, items: &[Vec<u8>]) -> Arc<TempDir> {
+    let (folder, bytes) = (new_folder(), file_with(magic, items));
     fs::write(folder.path().join("dump.rdb"), bytes).expect("a file");
     folder
 }
 
-fn assert_refused(folder: &TempDir, reason: &str) {
+pub(super) fn assert_refused(folder: &TempDir, reason: &str) {
     let (code, report) = check(folder.path(), &[]);
     assert!(code != 0 && report.contains(reason), "{report}");
 }
@@ -74,16 +77,42 @@ fn the_types_of_dragonfly_are_loaded_or_named() {
 #[test]
 fn a_later_version_is_judged_by_its_contents() {
     // There, the type numbers of Dragonfly may mean something else.
-    for (magic, version) in [("REDIS0017", 17), ("VALKEY085", 85)] {
+    for (magic, version, kind) in [("REDIS0017", 17, 40), ("VALKEY085", 85, 30)] {
         let known = item(0, "known value");
         let with = |unknown| folder_with(magic, &[known.clone(), unknown]);
-        assert_refused(&with(item(30, "new 1")), "key 'new' has a value of the unknown type 30");
+        let reason = format!("key 'new' has a value of the unknown type {kind}");
+        assert_refused(&with(item(kind, "new 1")), &reason);
         assert_refused(&with(vec![240]), "unknown opcode 240 after key 'known'");
         let server = start(&with(Vec::new()), &[]);
         assert!(server.wait_for_log(&format!("RDB version {version}")));
         let payload = [item(0, "value"), vec![version], vec![0; 9]].concat();
         RawClient::connect(server.address()).command(&[b"RESTORE", b"restored", b"0", &payload]);
         assert_eq!([call(&server, "GET known"), call(&server, "GET restored")], ["value"; 2]);
+    }
+}
+
+#[test]
+fn the_corrupt_tail_of_the_last_aof_is_dropped_on_request() {
+    // Zeros after a command, within one, and within a transaction, which is dropped as a whole.
+    let set = |key: &[u8]| encode(&[b"SET", key, b"v"]);
+    let open_transaction = [encode(&[b"MULTI"]), set(b"lost")].concat();
+    for (whole, torn) in [(&[][..], 0), (&[], 20), (&open_transaction, 0)] {
+        let bytes = [&set(b"kept")[..], whole, &set(b"torn")[..torn], &vec![0; 1_100_000]].concat();
+        let folder = new_folder();
+        let path = folder.path().join("appendonly.aof");
+        fs::write(&path, &bytes).expect("a file");
+        let [less, size] = [1_099_999, 1_100_000].map(|zeros| (zeros + torn).to_string());
+        let (option, manifest) = ("--aof-load-corrupt-tail-max-size", "two.manifest");
+        assert_refused(&folder, &format!("ends in 1100000 zeros. '{} {size}'", &option[2..]));
+        assert_ne!(check(folder.path(), &[option, &less]).0, 0);
+        let twice = "file appendonly.aof seq 1 type i\n".repeat(2);
+        fs::write(folder.path().join(manifest), twice).expect("a file");
+        let (code, report) = check(folder.path(), &[option, &size, "--load-snapshot", manifest]);
+        assert!(code != 0 && report.contains("no command"), "{report}");
+        let server = start(&folder, &[option, &size, "--aof-load-truncated", "no"]);
+        assert_eq!([call(&server, "DBSIZE"), call(&server, "GET kept")], ["1", "v"]);
+        assert!(server.wait_for_log("zeros. It is not loaded"));
+        assert!(fs::read(path).expect("a file") == bytes);
     }
 }
 
