@@ -299,8 +299,9 @@ impl IndexDefinition {
         let indexes_all =
             self.indexes_all.iter().find(|value| before.is_none() && !is_switch(value));
         let added = &self.attributes[before.map_or(0, |before| before.attributes.len())..];
-        if let Some(field) =
-            added.iter().find(|it| self.is_json && JsonPath::parse(&it.path).is_err())
+        // An `FT.ALTER` may come from a primary or an AOF, whose paths must not be refused.
+        let is_strict = self.is_json && before.is_none();
+        if let Some(field) = added.iter().find(|it| is_strict && JsonPath::parse(&it.path).is_err())
         {
             return Err(SchemaError::InvalidJsonPath { path: field.path.clone() }.into());
         }

@@ -261,6 +261,7 @@ fn an_operator_after_the_current_value_is_refused_unless_a_primary_sends_it() {
         r#"JSON.SET d $ [1,{"+1":2}]"#,
         "JSON.DEL d $[?(@+1==2)]",
         "FT.CREATE i ON JSON SCHEMA $[?(@+1==2)].t AS t TAG",
+        "FT.ALTER i SCHEMA ADD $[?(@+1==2)].u AS u TAG",
         "SET last v",
     ];
     let (replica, _primary) = follow(file_with(REDIS, &[]), &lines, &[]);
