@@ -370,13 +370,13 @@ impl FilterExpr {
 }
 
 /// Whether the text after `@` or `$` begins with an operator, which would be taken for a name or a
-/// wildcard. A star is an operator if an operand follows.
+/// wildcard. It is one only if an operand follows, so `@-id` is a member.
 fn starts_with_arithmetic(text: &[u8]) -> bool {
-    match text {
-        [b'*', rest @ ..] => {
-            matches!(rest.trim_ascii_start(), [b'0'..=b'9' | b'+' | b'-' | b'(' | b'@' | b'$', ..])
-        }
-        _ => matches!(text, [b'+' | b'-' | b'/' | b'%', ..]),
+    let [sign @ (b'+' | b'-' | b'*' | b'/' | b'%'), rest @ ..] = text else { return false };
+    match rest.trim_ascii_start() {
+        // `@* + 1` adds to the only child.
+        [b'+' | b'-', b' ', ..] => *sign != b'*',
+        rest => matches!(rest, [b'0'..=b'9' | b'+' | b'-' | b'(' | b'@' | b'$', ..]),
     }
 }
 

@@ -272,7 +272,8 @@ fn an_operator_after_the_current_value_is_refused_unless_a_primary_sends_it() {
     for filter in ["@+1==2", "@ - -1 == 2", "@*-1<0", "@ * 2 == 2", "@/1==1", "1==@%2", "$+1"] {
         assert!(select(filter).contains("as in (@) + 1"), "{filter}");
     }
-    assert_eq!(["(@) + 1 == 2", "count(@*) == 0", "@>-1"].map(select), ["[1]"; 3]);
+    assert_eq!(["(@) + 1 == 2", "count(@*) == 0", "@>-1"].map(&mut select), ["[1]"; 3]);
+    assert_eq!(["@-x==1", "@/p==1", "@* + 1 == 2"].map(select), ["[]"; 3]);
     call(&replica, "REPLICAOF NO ONE");
     wait_until("the error", || call(&replica, &lines[2].replace(" i ", " j ")).contains("@+1"));
 }
