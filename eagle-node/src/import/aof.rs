@@ -158,6 +158,9 @@ fn load_commands(
     let rest = requests.pending_bytes() as u64;
     if is_corrupt {
         drop_corrupt_tail(&file, path, read - rest, tail_settings)?;
+        if let Some((at, _)) = transaction {
+            tracing::warn!("The unfinished transaction at byte {at} is not loaded either");
+        }
     } else if rest > 0 || transaction.is_some() {
         let at = transaction.map_or(read - rest, |(at, _)| at);
         let truncation = AofTruncation { path: path.to_path_buf(), offset: at };

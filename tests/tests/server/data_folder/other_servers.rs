@@ -112,6 +112,7 @@ fn the_corrupt_tail_of_the_last_aof_is_dropped_on_request() {
         let server = start(&folder, &[option, &size, "--aof-load-truncated", "no"]);
         assert_eq!([call(&server, "DBSIZE"), call(&server, "GET kept")], ["1", "v"]);
         assert!(server.wait_for_log("zeros. It is not loaded"));
+        assert!(whole.is_empty() || server.wait_for_log("unfinished transaction at byte 30"));
         assert!(fs::read(path).expect("a file") == bytes);
     }
 }
