@@ -4,20 +4,37 @@
 //! the task after it. A slice of 100 records takes about 10 to 50 us. Nothing here waits for a
 //! record that is only on disk ([`crate::tiering::walker`]).
 //!
-//! A saturated core runs thousands of writes between two slices. So while work is left over, each
-//! write adds to the *debt* of the tasks that it makes work for, which the next slice pays beyond
-//! its budget:
+//! Each task costs in proportion to what has changed, or has a fixed rate. When it falls behind,
+//! the commands that cause it pay: with a [`debt`], which slices pay beyond their budget, or, where
+//! memory must be free before a write, in the write itself.
 //!
-//! ```text
-//!  an expiry that is set    removal of expired keys or fields
-//!  an appended record       the sweep of deleted values
-//!  appended bytes           the checkpoint, and compaction (`persistence::compact`)
-//! ```
+//! | task | trigger | bound | who pays |
+//! | --- | --- | --- | --- |
+//! | expiry of keys | an expiry bound in the index has passed | reads only the buckets that are due | debt per expiry set |
+//! | expiry of fields | a hash's first field is due; a flush | visits only those hashes | debt per expiry set |
+//! | expiry of cold keys | a share of an extent has expired | `tiering-mb-per-second` | debt per expiry set |
+//! | freeing of cold records, postponed splits | a removal or a split needs cold records | reads only those, or their extent | debt per record |
+//! | lazy free | a flush; a large value is removed | visits each record once | debt per record |
+//! | checkpoint | `checkpoint-bytes` and the index's size were appended | writes less than the log | debt per byte |
+//! | compaction | dead space or tombstones exceed their bounds | [`crate::persistence::compact`] | debt per byte |
+//! | build of search and relation indexes | a new index; a start | one scan of the keys | debt per record |
+//! | freeing of search indexes | an index is dropped; a flush | visits each document once | debt per record |
+//! | save of search indexes | 1 % of an index is unsaved | a buffer of 1 MiB | debt per indexed key |
+//! | linking of vectors | a vector is added; a tenth are deleted | one insertion per vector | `VADD` links its own |
+//! | eviction, moving data to the disk | the headroom of `maxmemory` or of the pool is in use | restores the headroom | the write frees memory, or waits |
+//! | release of memory | free or dead space exceeds its target | restores the target | writes wait at the physical budget |
+//! | filter of dead keys | tombstones exceed a share of the log | one pass per share of the log that dies | nobody: it only saves copies |
+//! | aging of access stamps | twice per [`AGING_PERIOD_SECONDS`] | one pass over the index | nobody: time causes it |
+//! | scrub | its period has passed | its configured rate | nobody: time causes it |
+//! | loading, verification, copying of mapped tables, search for orphans | a start; damage | one pass | nobody: it runs once |
 //!
 //! A shard's data are *records* in an append-only log, which is allocated in fixed-size *extents*.
 //! A record is *dead* once it is replaced or deleted, and compaction reclaims its space. A
 //! *checkpoint* saves the hash index, so that a restart need not read the whole log.
 
+pub(crate) mod debt;
+
+use self::debt::DebtLedger;
 use crate::{
     call::{DbId, UnixMs},
     dash::{IndexEntry, SegmentId},
@@ -52,19 +69,8 @@ pub(crate) const ENTRIES_PER_RECORD: usize = 32;
 /// Budget cost, in records, of releasing one slice of memory.
 const RECORDS_PER_MEMORY_RELEASE: usize = 64;
 
-/// The debt for an expiry, in records. A removal costs less once more than a sixteenth of the keys
-/// that a sweep reads have expired.
-const DEBT_PER_EXPIRY: u64 = 3;
-/// The debt for an appended record, which may have to be swept together with its indexes.
-const DEBT_PER_APPEND: u64 = 2;
-/// Appended bytes for a debt of one record, for which a checkpoint writes 1 KiB. So it ends long
-/// before the size of the index is appended, when the next may be due.
-const BYTES_PER_CHECKPOINT_DEBT: u64 = 256;
-/// A task's share of the budget covers a smaller debt. The maximum takes a few milliseconds.
-const DEBT_MIN: u64 = 16;
-const DEBT_MAX: u64 = 1 << 15;
-
-/// Each task returns the budget used. It is also called with none, to update its state.
+/// Each task returns the budget used. It is also called with none, to update its state. A new
+/// task needs a row in the table above.
 const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 17] = [
     |shard, budget| shard.sweep_lazy_free(budget.records),
     |shard, budget| shard.field_expiries.free_flushed(budget.records),
@@ -90,14 +96,12 @@ const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 17] = [
 pub(crate) struct TaskScheduler {
     /// The task that begins.
     first_task: usize,
-    /// Whether the budget was used up. Otherwise the writes until the next slice owe nothing.
+    /// Whether work was left over. Otherwise the commands until the next slice are not charged.
     is_behind: bool,
-    /// The expiries that were set since.
+    pub(crate) debts: DebtLedger,
+    /// The number of expiries that were ever set.
     pub(crate) key_expiries: u64,
     pub(crate) field_expiries: u64,
-    /// The records and bytes that had been appended when it began.
-    appended_records: u64,
-    appended_bytes: u64,
 }
 
 /// Progress of the pass that ages access stamps.
@@ -155,30 +159,8 @@ impl Shard {
             || self.has_graph_work()
             || !self.relations.is_complete() && self.replay.is_none()
             || self.has_dropped_indexes();
+        self.scheduler.is_behind = has_more_work;
         WorkProgress { records: budget.records - left, has_more_work }
-    }
-
-    /// Does the work that the writes since the last slice owe.
-    fn pay_debts(&mut self) {
-        let next = TaskScheduler {
-            first_task: self.scheduler.first_task,
-            appended_records: self.log.latest_version(),
-            appended_bytes: self.log.position().raw(),
-            ..TaskScheduler::default()
-        };
-        let records = next.appended_records.saturating_sub(self.scheduler.appended_records);
-        let bytes = next.appended_bytes.saturating_sub(self.scheduler.appended_bytes);
-        let last = std::mem::replace(&mut self.scheduler, next);
-        let mut pay = |task: fn(&mut Self, usize) -> usize, debt: u64| {
-            if last.is_behind && debt >= DEBT_MIN {
-                task(self, debt.min(DEBT_MAX) as usize);
-            }
-        };
-        pay(Self::expire_keys_if_active, last.key_expiries * DEBT_PER_EXPIRY);
-        pay(Self::expire_fields_if_active, last.field_expiries * DEBT_PER_EXPIRY);
-        // A checkpoint begins only when nothing is left to sweep.
-        pay(Self::sweep_lazy_free, records.saturating_mul(DEBT_PER_APPEND));
-        pay(Self::continue_checkpoint, bytes / BYTES_PER_CHECKPOINT_DEBT);
     }
 
     /// Copies the tables that are mapped from a checkpoint, whose pages the kernel may drop. Aging
@@ -206,7 +188,6 @@ impl Shard {
             }
             budget.records = budget.records.saturating_sub(used);
         }
-        self.scheduler.is_behind = budget.records == 0;
         budget.records
     }
 

@@ -13,6 +13,7 @@ use super::{
     write_size::{SpaceClass, TOMBSTONE_BYTES_MAX, WriteSize, saturate},
 };
 use crate::{
+    background::debt::Debt,
     call::Call,
     error::Error,
     persistence::compact::ReclaimUrgency,
@@ -30,7 +31,7 @@ impl Shard {
     #[inline]
     pub(crate) fn reserve_records(&mut self, sizes: RecordSizes) -> Result<bool, Error> {
         // Background compaction keeps pace with the bytes that are counted here.
-        self.compactor.add_debt(sizes.bytes);
+        self.scheduler.debts.add(Debt::Compaction, sizes.bytes as u64);
         if self.log.fits_open_extent(sizes.bytes) {
             return Ok(false);
         }
@@ -91,7 +92,7 @@ impl Shard {
     /// Attributes the following reservations to a write command.
     #[inline]
     pub(crate) fn begin_write_command(&mut self, spec: &'static CommandSpec) {
-        self.compactor.begin_write();
+        self.compactor.debt_before = self.scheduler.debts.owed(Debt::Compaction);
         (self.space.command, self.space.shortage) = (Some(spec), None);
     }
 
@@ -177,7 +178,8 @@ impl Shard {
                 || self.reclaim(RECORDS_PER_RECLAIM_CALL, urgency).is_none()
             {
                 // A command that writes in pieces is retried from the start, and more may follow.
-                let so_far = self.compactor.bytes_of_write();
+                let debt = self.scheduler.debts.owed(Debt::Compaction);
+                let so_far = debt.saturating_sub(self.compactor.debt_before) as usize;
                 let bytes = if so_far > sizes.bytes { 2 * so_far } else { sizes.bytes };
                 let needs_run = sizes.longest > self.log.single_extent_record_bytes_max();
                 let longest = saturate(if needs_run { sizes.bytes } else { sizes.longest });

@@ -10,7 +10,7 @@
 //!
 //! While dead space is above its bound, compaction keeps pace with writers regardless of the budget
 //! of the *slice*, one step of background work: for each byte appended since the last slice it
-//! skips [`PACE_PERCENT`] of a dead byte, up to [`PACED_BYTES_PER_SLICE_MAX`]. That is more than
+//! skips [`PACE_PERCENT`] of a dead byte, for up to [`Debt::payment_max`]. That is more than
 //! one event-loop turn appends with 50 connections and pipelines of 32 (110 KB), so the bound also
 //! holds on a saturated core. At the physical budget, writers wait for compaction
 //! ([`crate::memory::footprint`]).
@@ -43,6 +43,7 @@ use eagle_pmem::{
 
 use self::{relocate::MoveBlocked, write_load::WriteLoad};
 use crate::{
+    background::debt::Debt,
     call::UnixMs,
     dash::{HashedKey, LookupHint},
     memory::evict::EvictThreshold,
@@ -94,14 +95,8 @@ const EMPTY_SHARD_DEAD_PERCENT: u8 = 50;
 
 /// Dead bytes to skip per byte appended, in percent. Above 100, so that dead space shrinks.
 const PACE_PERCENT: u64 = 125;
-/// Limit on those dead bytes in one slice; the rest waits for the next. Dead records are skipped by
-/// their flags, and copying the live ones between them takes about 50 to 100 us.
-const PACED_BYTES_PER_SLICE_MAX: u64 = 256 << 10;
 /// Limit on the bytes copied for pacing in one slice, for extents with many live records.
 const MOVED_BYTES_PER_SLICE_MAX: u64 = 128 << 10;
-/// Limit on the debt, in bytes: appends made while dead space was within its bound need no
-/// compaction.
-const DEBT_BYTES_MAX: u64 = 4 << 20;
 
 /// Records examined between two checks of whether to stop.
 const RECORDS_PER_RECLAIM_CALL: usize = 64;
@@ -146,10 +141,8 @@ pub(crate) struct LogCompactor {
     evict_threshold: Option<EvictThreshold>,
     /// The most recently sampled threshold.
     last_evict_threshold: Option<EvictThreshold>,
-    /// The value of `debt` at the start of the last write command.
-    debt_before: u64,
-    /// Bytes appended for which no compaction has been done yet.
-    debt: u64,
+    /// [`Debt::Compaction`] at the start of the last write command.
+    pub(crate) debt_before: u64,
     /// When a slice last saw an append.
     appended_at: UnixMs,
     /// How long ago that was at the last slice.
@@ -204,23 +197,6 @@ struct BatchResult {
 }
 
 impl LogCompactor {
-    /// Notes that `bytes` will be appended.
-    #[inline]
-    pub(crate) fn add_debt(&mut self, bytes: usize) {
-        self.debt += bytes as u64;
-    }
-
-    /// Marks the start of a command that may write.
-    #[inline]
-    pub(crate) fn begin_write(&mut self) {
-        self.debt_before = self.debt;
-    }
-
-    /// Bytes that the current command has requested so far.
-    pub(crate) fn bytes_of_write(&self) -> usize {
-        self.debt.saturating_sub(self.debt_before) as usize
-    }
-
     /// Bytes that the walk has processed. They become free when it ends.
     #[inline]
     pub(crate) fn bytes_walked(&self, log: &Log) -> u64 {
@@ -246,11 +222,6 @@ impl LogCompactor {
     pub(crate) fn abandon_walk(&mut self) {
         self.walk = None;
         self.has_abandoned_walk |= self.last_processed.take().is_some();
-    }
-
-    /// Whether writers have appended megabytes for which no compaction has been done yet.
-    pub(crate) fn is_far_behind(&self) -> bool {
-        self.debt > DEBT_BYTES_MAX / 2
     }
 
     /// The walk's extent and the last record processed in it.
@@ -334,9 +305,8 @@ impl Shard {
         if self.has_many_tombstones() {
             self.log.free_obsolete_tombstones();
         }
-        let debt = self.compactor.debt.min(DEBT_BYTES_MAX) * PACE_PERCENT / 100;
-        let (mut to_pay, mut done) = (debt.min(PACED_BYTES_PER_SLICE_MAX), 0);
-        self.compactor.debt = 0;
+        let payment = self.scheduler.debts.take_payment(Debt::Compaction);
+        let (mut to_pay, mut done) = (payment * PACE_PERCENT / 100, 0);
         let moved_max = self.stats.moved_bytes + MOVED_BYTES_PER_SLICE_MAX;
         let keeps_pace = |shard: &Self, to_pay| to_pay > 0 && shard.stats.moved_bytes < moved_max;
         while (done < records || keeps_pace(self, to_pay))
@@ -355,8 +325,9 @@ impl Shard {
         if self.compactor.is_overdue && self.compactor.is_compacting()
             || self.exceeds_dead_bound(is_idle)
         {
-            self.compactor.debt =
-                (debt.saturating_sub(PACED_BYTES_PER_SLICE_MAX) + to_pay) * 100 / PACE_PERCENT;
+            self.scheduler.debts.add(Debt::Compaction, to_pay * 100 / PACE_PERCENT);
+        } else {
+            self.scheduler.debts.cancel(Debt::Compaction);
         }
         done
     }
@@ -389,7 +360,10 @@ impl Shard {
         let has_deleted =
             writes != compactor.last_writes && tombstones > compactor.last_tombstone_bytes;
         (compactor.last_writes, compactor.last_tombstone_bytes) = (writes, tombstones);
-        if compactor.debt > 0 || has_deleted || compactor.appended_at > now {
+        if self.scheduler.debts.owed(Debt::Compaction) > 0
+            || has_deleted
+            || compactor.appended_at > now
+        {
             compactor.appended_at = now;
         }
         compactor.pause_ms = now.0 - compactor.appended_at.0;

@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 use eagle_pmem::ExtentWalk;
 
 use super::Availability;
-use crate::{persistence::compact::DEAD_PERCENT_MAX_EAGER, shard::Shard};
+use crate::{background::debt::Debt, persistence::compact::DEAD_PERCENT_MAX_EAGER, shard::Shard};
 
 /// The three bounds on dead bytes, in percent of the pool. With uniform overwrites, the first costs
 /// about half a copied byte per byte written.
@@ -70,7 +70,7 @@ impl Shard {
     /// the extents to compact.
     pub(crate) fn is_cold_compaction_behind(&self) -> bool {
         self.compactor.is_compacting()
-            && self.compactor.is_far_behind()
+            && self.scheduler.debts.is_far_behind(Debt::Compaction)
             && self.log.has_cold_data()
             && self.has_dead_percent(BACKLOG_DEAD_PERCENT)
     }
