@@ -8,7 +8,8 @@
 //! ```
 //!
 //! A *chain* is a snapshot with the consecutive segments after it. It may begin in a timeline's
-//! parent. If timelines overlap, the one with the later claim counts.
+//! parent. If timelines overlap, the one with the later claim counts. The catalog knows only the
+//! ends of each *run* of consecutive segments, so its size does not depend on their number.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +21,8 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     claim::{BackupClaim, ParentLink, read_claims},
     error::BackupError,
-    name::{ObjectKind, ObjectName, StreamPosition, TimelineId, format_time, group_folder},
-    store::{BackupStore, StoredObject},
+    name::{ObjectName, StreamPosition, TimelineId, format_time, group_folder},
+    store::{BackupStore, SegmentRun, SegmentSpan, StoreListing, StoredObject},
     timeline::IDLE_INTERVAL,
 };
 use crate::{shared::replication::data_set::DataSetId, topology::GroupId};
@@ -40,12 +41,16 @@ pub(crate) enum RestoreTarget {
 
 /// A snapshot and the segments to replay after it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct RestoreChain<'c> {
+pub(super) struct RestoreChain {
     pub(super) timeline: TimelineId,
     pub(super) snapshot: StoredObject,
     /// The segments of the timeline's ancestors, oldest first.
-    pub(super) inherited: Vec<&'c [StoredObject]>,
-    pub(super) segments: &'c [StoredObject],
+    pub(super) inherited: Vec<SegmentSpan>,
+    pub(super) segments: SegmentSpan,
+    /// Its first object in its own timeline. It restores from that one's time on.
+    pub(super) first: StoredObject,
+    /// The last time that it restores. It ignores a target until [`Self::narrow`] is called.
+    pub(super) until_ms: u64,
 }
 
 /// The objects of a timeline, in order.
@@ -53,9 +58,7 @@ pub(super) struct RestoreChain<'c> {
 pub(crate) struct StoredTimeline {
     pub(crate) id: TimelineId,
     pub(crate) snapshots: Vec<StoredObject>,
-    pub(super) segments: Vec<StoredObject>,
-    /// Prefixes of its segments, which a copy of the spool has uploaded.
-    duplicates: Vec<StoredObject>,
+    pub(super) runs: Vec<SegmentRun>,
     /// These three come from its claims.
     pub(super) order_ms: u64,
     pub(crate) data_set: Option<DataSetId>,
@@ -72,84 +75,78 @@ pub(crate) struct BackupCatalog {
     pub(crate) selected: Option<TimelineId>,
 }
 
-impl RestoreChain<'_> {
-    /// Its first object in its own timeline. It restores from that one's time on.
-    pub(super) fn first(&self) -> StoredObject {
-        if self.inherited.is_empty() { self.snapshot } else { self.segments[0] }
+impl RestoreChain {
+    /// All of its segments, oldest first.
+    pub(super) fn spans(&self) -> impl DoubleEndedIterator<Item = &SegmentSpan> {
+        self.inherited.iter().chain([&self.segments])
     }
 
-    pub(super) fn until_ms(&self) -> u64 {
-        self.segments.last().map_or(0, |last| last.name.unix_ms).max(self.first().name.unix_ms)
-    }
-
-    pub(super) fn all_segments(&self) -> Vec<StoredObject> {
-        [&self.inherited.concat(), self.segments].concat()
+    /// Lists its segments, and drops those after the target. Returns the size of the others.
+    pub(super) fn narrow(
+        &mut self,
+        store: &BackupStore,
+        target: RestoreTarget,
+    ) -> Result<u64, BackupError> {
+        let until_ms = if let RestoreTarget::Time(unix_ms) = target { unix_ms } else { u64::MAX };
+        let (mut bytes, last) = store.narrow_span(&mut self.segments, &(0..=until_ms))?;
+        self.until_ms = last.map_or(0, |last| last.unix_ms).max(self.first.name.unix_ms);
+        for span in &mut self.inherited {
+            bytes += store.narrow_span(span, &(0..=u64::MAX))?.0;
+        }
+        Ok(bytes)
     }
 
     fn next_sequence(&self) -> u64 {
-        self.first().name.sequence + self.segments.len() as u64
+        self.segments.sequences.end
     }
 
-    /// The part that is needed for a time or position, if the chain reaches it.
-    fn truncate(self, target: RestoreTarget) -> Option<Self> {
-        let count = match target {
-            RestoreTarget::Latest => self.segments.len(),
-            RestoreTarget::Time(unix_ms) => {
-                let before = self.segments.partition_point(|of| of.name.unix_ms < unix_ms);
-                let is_covered = (self.first().name.unix_ms..=self.until_ms()).contains(&unix_ms);
-                is_covered.then(|| self.segments.len().min(before + 1))?
-            }
-            RestoreTarget::Position(at) if at.timeline != self.timeline => return None,
+    /// The chain, if it reaches a target. It then ends at the segment of a position.
+    fn reach(mut self, target: RestoreTarget) -> Option<Self> {
+        let is_covered = match target {
+            RestoreTarget::Latest => true,
+            RestoreTarget::Time(at) => (self.first.name.unix_ms..=self.until_ms).contains(&at),
             RestoreTarget::Position(at) => {
-                self.segments.binary_search_by_key(&at.sequence, |of| of.name.sequence).ok()? + 1
+                let has_segment = self.segments.sequences.contains(&at.sequence);
+                self.segments.sequences.end = at.sequence.saturating_add(1);
+                has_segment && at.timeline == self.timeline
             }
         };
-        Some(Self { segments: &self.segments[..count], ..self })
+        is_covered.then_some(self)
     }
 }
 
 impl StoredTimeline {
-    /// `objects` are sorted, and belong to one timeline.
-    fn new(objects: &[StoredObject]) -> Self {
-        let id = objects[0].name.timeline;
-        let (mut snapshots, mut segments, mut duplicates) = (Vec::new(), Vec::new(), Vec::new());
-        for &object in objects {
-            if object.name.kind == ObjectKind::Snapshot {
-                snapshots.push(object);
-            } else {
-                let is_prefix =
-                    |last: &mut StoredObject| last.name.sequence == object.name.sequence;
-                duplicates.extend(segments.pop_if(is_prefix));
-                segments.push(object);
-            }
-        }
-        Self {
-            id,
-            snapshots,
-            segments,
-            duplicates,
-            order_ms: id.start_ms,
-            data_set: None,
-            parent: None,
-        }
+    fn new(id: TimelineId) -> Self {
+        let (snapshots, runs) = (Vec::new(), Vec::new());
+        Self { id, snapshots, runs, order_ms: id.start_ms, data_set: None, parent: None }
     }
 
-    pub(super) fn objects(&self) -> impl Iterator<Item = &StoredObject> {
-        self.snapshots.iter().chain(&self.segments).chain(&self.duplicates)
+    /// Its snapshots, and the ends of its runs. They include its oldest and its newest object.
+    pub(super) fn known_objects(&self) -> impl Iterator<Item = &StoredObject> {
+        self.snapshots.iter().chain(self.runs.iter().flat_map(|run| [&run.first, &run.last]))
     }
 
-    fn segments_from(&self, sequence: u64) -> &[StoredObject] {
-        &self.segments[self.segments.partition_point(|of| of.name.sequence < sequence)..]
+    /// The runs that have this segment, or later ones.
+    fn runs_from(&self, sequence: u64) -> &[SegmentRun] {
+        &self.runs[self.runs.partition_point(|run| run.last.name.sequence < sequence)..]
     }
 
-    fn consecutive_segments(&self, first: u64) -> &[StoredObject] {
-        let segments = self.segments_from(first);
-        let numbered = segments.iter().zip(first..);
-        &segments[..numbered.take_while(|(of, sequence)| of.name.sequence == *sequence).count()]
+    fn run_with(&self, sequence: u64) -> Option<&SegmentRun> {
+        self.runs_from(sequence).first().filter(|run| run.sequences().contains(&sequence))
+    }
+
+    /// The chain that begins in this timeline with `first`.
+    fn chain(&self, snapshot: StoredObject, first: StoredObject) -> RestoreChain {
+        let ObjectName { timeline, sequence, unix_ms, .. } = first.name;
+        let last = self.run_with(sequence).map(|run| run.last.name);
+        let sequences = sequence..last.map_or(sequence, |last| last.sequence + 1);
+        let until_ms = last.map_or(0, |last| last.unix_ms).max(unix_ms);
+        let segments = SegmentSpan { timeline, sequences };
+        RestoreChain { timeline, snapshot, inherited: Vec::new(), segments, first, until_ms }
     }
 
     fn until_ms(&self) -> u64 {
-        let last = self.snapshots.last().into_iter().chain(self.segments.last());
+        let last = self.snapshots.last().into_iter().chain(self.runs.last().map(|run| &run.last));
         last.map(|object| object.name.unix_ms).max().unwrap_or(0)
     }
 }
@@ -157,18 +154,26 @@ impl StoredTimeline {
 impl BackupCatalog {
     /// Lists one group of a cluster, or else the whole store.
     pub(crate) fn load(store: &BackupStore, group: Option<GroupId>) -> Result<Self, BackupError> {
-        let files = store.list(&group_folder(group))?;
-        let (claims, damaged_claims) = read_claims(store, &files)?;
-        let objects = files.into_iter().filter_map(|file| file.to_object()).collect();
-        Ok(Self { damaged_claims, ..Self::new(objects, claims) })
+        let listing = store.list(&group_folder(group))?;
+        let (claims, damaged_claims) = read_claims(store, &listing.claims)?;
+        Ok(Self { damaged_claims, ..Self::new(listing, claims) })
     }
 
     /// The claims are in the order of their numbers.
-    pub(super) fn new(mut objects: Vec<StoredObject>, claims: Vec<BackupClaim>) -> Self {
-        objects.compact_sort();
-        let chunks = objects.chunk_by(|a, b| a.name.timeline == b.name.timeline);
-        let mut by_id: BTreeMap<_, _> =
-            chunks.map(StoredTimeline::new).map(|it| (it.id, it)).collect();
+    pub(super) fn new(listing: StoreListing, claims: Vec<BackupClaim>) -> Self {
+        let StoreListing { mut snapshots, mut runs, .. } = listing;
+        snapshots.compact_sort();
+        runs.compact_sort();
+        runs.dedup_by(|next, run| run.join(next));
+        let mut by_id = BTreeMap::new();
+        for snapshot in snapshots {
+            let id = snapshot.name.timeline;
+            by_id.entry(id).or_insert_with(|| StoredTimeline::new(id)).snapshots.push(snapshot);
+        }
+        for run in runs {
+            let id = run.first.name.timeline;
+            by_id.entry(id).or_insert_with(|| StoredTimeline::new(id)).runs.push(run);
+        }
         let mut parents = BTreeSet::new();
         for claim in &claims {
             let Some(timeline) = claim.timeline.and_then(|id| by_id.get_mut(&id)) else { continue };
@@ -200,26 +205,23 @@ impl BackupCatalog {
     }
 
     /// All chains that end in a timeline, oldest first.
-    pub(super) fn chains<'c>(&'c self, of: &'c StoredTimeline) -> Vec<RestoreChain<'c>> {
-        let (mut chains, timeline) = (Vec::new(), of.id);
+    pub(super) fn chains(&self, of: &StoredTimeline) -> Vec<RestoreChain> {
+        let mut chains = Vec::new();
         if let Some(ParentLink { timeline: parent_id, sequence, .. }) = of.parent
             && let Some(parent) = self.timeline(parent_id)
-            && let segments @ [_, ..] = of.consecutive_segments(0)
+            && let Some(run) = of.run_with(0)
         {
             let end =
                 RestoreTarget::Position(StreamPosition { timeline: parent_id, sequence, index: 0 });
-            for mut chain in self.chains(parent).into_iter().filter_map(|it| it.truncate(end)) {
-                chain.inherited.push(chain.segments);
-                chains.push(RestoreChain { timeline, segments, ..chain });
+            for chain in self.chains(parent).into_iter().filter_map(|it| it.reach(end)) {
+                let RestoreChain { snapshot, mut inherited, segments, .. } = chain;
+                inherited.push(segments);
+                chains.push(RestoreChain { inherited, ..of.chain(snapshot, run.first) });
             }
         }
-        for &snapshot in &of.snapshots {
-            let segments = of.consecutive_segments(snapshot.name.sequence);
-            // The slots of a cluster are in the segments.
-            if timeline.group.is_none() || !segments.is_empty() {
-                chains.push(RestoreChain { timeline, snapshot, inherited: Vec::new(), segments });
-            }
-        }
+        let own = of.snapshots.iter().map(|&snapshot| of.chain(snapshot, snapshot));
+        // The slots of a cluster are in the segments.
+        chains.extend(own.filter(|it| of.id.group.is_none() || !it.segments.sequences.is_empty()));
         chains
     }
 
@@ -227,31 +229,37 @@ impl BackupCatalog {
     pub(crate) fn ranges(&self, timeline: &StoredTimeline) -> Vec<RangeInclusive<u64>> {
         let mut ranges: Vec<RangeInclusive<u64>> = Vec::new();
         for chain in self.chains(timeline) {
-            let from = chain.first().name.unix_ms;
+            let from = chain.first.name.unix_ms;
             let joined = ranges.pop_if(|last| last.end().saturating_add(1) >= from);
-            ranges.push(joined.map_or(from, |last| *last.start())..=chain.until_ms());
+            ranges.push(joined.map_or(from, |last| *last.start())..=chain.until_ms);
         }
         ranges
     }
 
-    /// The earliest time that a claim's data set can be restored to without these snapshots, or 0.
-    pub(super) fn earliest_ms(&self, claim: &BackupClaim, expired: &[String]) -> u64 {
+    /// The earliest time that a claim's data set can be restored to without these sorted snapshots,
+    /// or 0.
+    pub(super) fn earliest_ms(&self, claim: &BackupClaim, expired: &[ObjectName]) -> u64 {
         self.of_group(claim.group)
             .filter(|timeline| timeline.data_set.is_none_or(|id| id == claim.data_set))
             .flat_map(|timeline| self.chains(timeline))
-            .filter(|chain| !expired.contains(&chain.snapshot.name.to_string()))
-            .map(|chain| chain.first().name.unix_ms)
+            .filter(|chain| expired.binary_search(&chain.snapshot.name).is_err())
+            .map(|chain| chain.first.name.unix_ms)
             .min()
             .unwrap_or(0)
     }
 
-    /// A timeline's segments from its oldest chain on. Retention is about to delete any others.
-    pub(crate) fn needed_segments<'c>(&self, of: &'c StoredTimeline) -> &'c [StoredObject] {
-        self.first_sequence(of).map_or(&[], |sequence| of.segments_from(sequence))
+    /// A timeline's segments from its oldest chain on, or from its last snapshot before a time.
+    /// Retention is about to delete those before any chain.
+    pub(crate) fn needed_segments(&self, of: &StoredTimeline, since_ms: u64) -> Vec<SegmentSpan> {
+        let snapshot = of.snapshots.iter().rfind(|snapshot| snapshot.name.unix_ms < since_ms);
+        let first = self.first_sequence(of).max(snapshot.map(|it| it.name.sequence));
+        let Some(first) = first else { return Vec::new() };
+        let runs = of.runs_from(first).iter().filter(|run| run.last.name.unix_ms >= since_ms);
+        runs.map(|run| run.span_from(first)).collect()
     }
 
     fn first_sequence(&self, of: &StoredTimeline) -> Option<u64> {
-        let first = self.chains(of).first().map(RestoreChain::first);
+        let first = self.chains(of).first().map(|chain| chain.first);
         first.iter().chain(of.snapshots.first()).map(|object| object.name.sequence).min()
     }
 
@@ -303,11 +311,12 @@ impl BackupCatalog {
                 }
                 continue;
             };
-            for StoredObject { name, .. } in timeline.segments_from(next) {
-                if name.sequence != next {
+            for run in timeline.runs_from(next) {
+                let name = run.first.name;
+                if name.sequence > next {
                     problems.push(format!("{id} lacks segment {next}: the next one is {name}"));
                 }
-                next = name.sequence + 1;
+                next = run.sequences().end;
             }
         }
         problems
@@ -318,19 +327,19 @@ impl BackupCatalog {
         &self,
         group: Option<GroupId>,
         target: RestoreTarget,
-    ) -> Result<Vec<RestoreChain<'_>>, BackupError> {
+    ) -> Result<Vec<RestoreChain>, BackupError> {
         let selected = self.selected.filter(|id| id.group == group);
         let candidates = || self.of_group(group).filter(|it| selected.is_none_or(|id| id == it.id));
         let end_ms = candidates().map(StoredTimeline::until_ms).max().unwrap_or(0);
         for timeline in candidates().rev() {
             let chains = self.chains(timeline).into_iter().rev();
-            let mut chains: Vec<_> = chains.filter_map(|chain| chain.truncate(target)).collect();
+            let mut chains: Vec<_> = chains.filter_map(|chain| chain.reach(target)).collect();
             if let RestoreTarget::Latest = target {
                 if timeline.data_set.is_none() && end_ms - timeline.until_ms() > CONCURRENT_MS {
                     continue;
                 }
                 // Older data must not pass for the latest.
-                let end = timeline.segments.last().map(|last| last.name.sequence + 1);
+                let end = timeline.runs.last().map(|run| run.sequences().end);
                 let end = end.max(chains.first().map(RestoreChain::next_sequence));
                 chains.retain(|chain| Some(chain.next_sequence()) == end);
                 if chains.is_empty() && end.is_some() {

@@ -12,6 +12,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use eagle_shard::compact_sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -131,6 +132,7 @@ pub(super) fn read_claims(
         }
     }
     cache().clone_from(&claims);
+    damaged.compact_sort();
     Ok((claims.into_values().collect(), damaged))
 }
 
@@ -148,7 +150,7 @@ impl ClaimHistory {
         let folder = group_folder(group);
         // A claim precedes its timeline, so in this order no timeline seems to lack one.
         let timelines = store.list_folders(&folder)?;
-        let files = store.list(&(folder + "claims"))?;
+        let files = store.list(&(folder + "claims"))?.claims;
         Ok(Self {
             claims: read_claims(store, &files)?.0,
             next_number: files.iter().filter_map(number_of).max().unwrap_or(0) + 1,

@@ -15,6 +15,7 @@ use super::{
     error::BackupError,
     reader::BackupReader,
     restore::{GroupRestore, ReplayEvent, replay},
+    store::SegmentSpan,
 };
 use crate::{
     cluster::restored::RestoredSlots,
@@ -66,16 +67,22 @@ impl GroupView {
         group: GroupId,
         target: RestoreTarget,
     ) -> Result<Self, BackupError> {
-        let (chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
-        let unix_ms = if let RestoreTarget::Time(at) = target { at } else { chain.until_ms() };
+        let (mut chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
+        let mut unix_ms = chain.until_ms;
+        if let RestoreTarget::Time(at) = target {
+            reader.store.narrow_span(&mut chain.segments, &(0..=at))?;
+            unix_ms = at;
+        }
+        let segments = chain.spans().flat_map(|span| {
+            span.sequences.clone().map(|at| SegmentSpan { sequences: at..at + 1, ..*span })
+        });
         // Each segment has the slots, except a bridge.
-        for segment in chain.all_segments().into_iter().rev() {
-            let is_last = chain.segments.last() == Some(&segment);
-            reader.progress.expect(&[segment]);
+        for (nth, mut segment) in segments.rev().enumerate() {
+            reader.progress.expect(reader.store.narrow_span(&mut segment, &(0..=u64::MAX))?.0);
             replay(
                 reader,
                 &[segment],
-                if is_last { target } else { RestoreTarget::Latest },
+                if nth == 0 { target } else { RestoreTarget::Latest },
                 &mut |event| {
                     if let ReplayEvent::Slots(assignment) = event {
                         found = Some(assignment);

@@ -14,6 +14,7 @@
 //! - Neither a core nor the replication thread waits for the spool or the store.
 //! - A timeline begins with a snapshot, or continues its parent. Objects never change, so their
 //!   names and the *claims* show what can be restored.
+//! - Nothing keeps a list of all segments, because a year has 31 million.
 //! - Only a server with the backup's data set writes or deletes there.
 //!
 //! | module | contents |

@@ -60,6 +60,11 @@ impl TimelineId {
         self.object(ObjectKind::Snapshot, 0, self.start_ms)
     }
 
+    /// `None` unless a backup has a folder with exactly this name.
+    pub(super) fn of_folder(name: &str) -> Option<Self> {
+        Self::parse(name).filter(|id| id.to_string() == name)
+    }
+
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (group, text) = match text.split_once('/') {
             Some((group, rest)) => (Some(GroupId::from_str(group).ok()?), rest),
@@ -75,12 +80,8 @@ impl ObjectName {
     /// `None` for a name that no backup has.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (timeline, file) = text.rsplit_once('/')?;
-        let (stem, extension) = file.split_once('.')?;
-        let (sequence, time) = stem.split_once('-').filter(|(digits, _)| digits.len() == 10)?;
-        let kind = if extension == "rdb" { ObjectKind::Snapshot } else { ObjectKind::Segment };
-        let name =
-            TimelineId::parse(timeline)?.object(kind, sequence.parse().ok()?, time.parse().ok()?);
-        (name.to_string() == text).then_some(name)
+        let (sequence, kind, unix_ms) = parse_file_name(file)?;
+        Some(TimelineId::of_folder(timeline)?.object(kind, sequence, unix_ms))
     }
 }
 
@@ -115,6 +116,18 @@ impl fmt::Display for StreamPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}", self.timeline, self.sequence, self.index)
     }
+}
+
+/// The sequence number, kind and time in the last part of an object's name.
+pub(super) fn parse_file_name(file: &str) -> Option<(u64, ObjectKind, u64)> {
+    let (stem, kind) = match file.strip_suffix(".segment") {
+        Some(stem) => (stem, ObjectKind::Segment),
+        None => (file.strip_suffix(".rdb")?, ObjectKind::Snapshot),
+    };
+    let (sequence, time) = (stem.get(..10)?, stem.get(10..)?.strip_prefix('-')?);
+    let has_width = time.len() == 13 || time.len() > 13 && !time.starts_with('0');
+    let number = |digits: &str| digits.parse().ok().filter(|_| !digits.starts_with('+'));
+    has_width.then_some((number(sequence)?, kind, number(time)?))
 }
 
 /// The prefix of the names of a group's objects.

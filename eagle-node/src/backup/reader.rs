@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     io::{self, Read, Write},
-    ops::Range,
+    ops::{ControlFlow, Range},
     vec,
 };
 
@@ -18,7 +18,7 @@ use super::{
     error::BackupError,
     name::{ObjectName, StreamPosition},
     segment::{RecordKind, SegmentRecord},
-    store::{BackupStore, PARALLEL_PARTS, PART_BYTES, StoredObject, split_range},
+    store::{BackupStore, PARALLEL_PARTS, PART_BYTES, SegmentSpan, StoredObject, split_range},
 };
 use crate::{
     client::request_parser::{RequestParser, SPLIT_MULTI_BEGIN, iter_args},
@@ -37,8 +37,8 @@ pub(crate) struct BackupReader<'a> {
 
 /// Receives the progress of downloads.
 pub(crate) trait ReadProgress {
-    /// These objects are about to be read.
-    fn expect(&self, objects: &[StoredObject]);
+    /// This many further bytes are about to be read.
+    fn expect(&self, bytes: u64);
     /// This many further bytes were read.
     fn advance(&self, bytes: u64);
 }
@@ -47,24 +47,29 @@ impl BackupReader<'_> {
     /// Calls `visit` with the bytes of each segment, in order.
     pub(crate) fn read_segments(
         &self,
-        mut segments: &[StoredObject],
+        spans: &[SegmentSpan],
         mut visit: impl FnMut(ObjectName, &[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        while !segments.is_empty() {
-            let mut bytes = 0;
-            let fitting = segments.iter().take(PARALLEL_SEGMENTS).take_while(|segment| {
-                bytes += segment.bytes;
-                bytes <= PART_BYTES * PARALLEL_PARTS as u64
-            });
-            let (batch, rest) = segments.split_at(fitting.count().max(1));
+        let mut read_batch = |batch: &mut Vec<StoredObject>| {
             let contents = self.store.read(batch.iter().map(|of| (of.name, 0..of.bytes)))?;
-            for (segment, content) in batch.iter().zip(contents) {
+            for (segment, content) in batch.drain(..).zip(contents) {
                 visit(segment.name, &content)?;
                 self.progress.advance(segment.bytes);
             }
-            segments = rest;
+            Ok::<_, BackupError>(())
+        };
+        let mut batch: Vec<StoredObject> = Vec::new();
+        for span in spans {
+            self.store.visit_segments(span, &mut |segment| {
+                let bytes = segment.bytes + batch.iter().map(|it| it.bytes).sum::<u64>();
+                if batch.len() == PARALLEL_SEGMENTS || bytes > PART_BYTES * PARALLEL_PARTS as u64 {
+                    read_batch(&mut batch)?;
+                }
+                batch.push(segment);
+                Ok(ControlFlow::Continue(()))
+            })?;
         }
-        Ok(())
+        read_batch(&mut batch)
     }
 
     /// Copies a snapshot to `out` and checks it. Calls `visit` with each item.

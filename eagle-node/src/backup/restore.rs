@@ -16,6 +16,7 @@ use std::{
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::Path,
+    slice,
 };
 
 use eagle_resp::{OwnedArgs, encode};
@@ -32,7 +33,7 @@ use super::{
     name::TimelineId,
     reader::{BackupReader, RecordedWrite, WriteScanner},
     segment::{RecordKind, read_records},
-    store::StoredObject,
+    store::{SegmentSpan, StoredObject},
 };
 use crate::{
     cluster::restored::{self, RestoredNode, RestoredSlots},
@@ -65,9 +66,9 @@ impl GroupRestore {
         self.slots.as_ref().map(|slots| slots.group)
     }
 
-    /// The end of the last segment that it reads.
+    /// The last time that its chain can restore.
     pub(crate) fn until_ms(&self, catalog: &BackupCatalog) -> Result<u64, BackupError> {
-        Ok(catalog.chains_for(self.group(), self.target)?[0].until_ms())
+        Ok(catalog.chains_for(self.group(), self.target)?[0].until_ms)
     }
 }
 
@@ -117,7 +118,8 @@ pub(crate) fn restore(
         return Err(BackupError::NotCovered(reason.to_owned()));
     }
     let mut skipped = Vec::new();
-    for chain in catalog.chains_for(plan.group(), plan.target)? {
+    for mut chain in catalog.chains_for(plan.group(), plan.target)? {
+        reader.progress.expect(chain.narrow(reader.store, plan.target)? + chain.snapshot.bytes);
         let staging = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(dir)?;
         match write_aof(reader, &chain, plan, staging.path()) {
             Err(error @ BackupError::Damaged(name, _)) if name == chain.snapshot.name => {
@@ -158,12 +160,10 @@ fn install(staging: &Path, node: &RestoredNode, dir: &Path) -> io::Result<()> {
 
 fn write_aof(
     reader: BackupReader<'_>,
-    chain: &RestoreChain<'_>,
+    chain: &RestoreChain,
     plan: &GroupRestore,
     dir: &Path,
 ) -> Result<RestoreSummary, BackupError> {
-    reader.progress.expect(&[chain.snapshot]);
-    reader.progress.expect(&chain.all_segments());
     let (slots, mut node) = (plan.slots.as_ref(), RestoredNode::default());
     let mut cleanup = slots.map(|slots| ClusterCleanup::new(slots, dir)).transpose()?;
     let mut base = File::create(dir.join(BASE_FILE))?;
@@ -191,8 +191,8 @@ fn write_aof(
         _ => Ok(()),
     };
     // The ancestors had other clocks, and precede the target whatever their times are.
-    replay(reader, &chain.inherited.concat(), RestoreTarget::Latest, &mut visit)?;
-    let stop_ms = replay(reader, chain.segments, plan.target, &mut visit)?;
+    replay(reader, &chain.inherited, RestoreTarget::Latest, &mut visit)?;
+    let stop_ms = replay(reader, slice::from_ref(&chain.segments), plan.target, &mut visit)?;
     aof.finish()?;
     let mut manifest = File::create(dir.join(RESTORED_MANIFEST))?;
     writeln!(manifest, "file {BASE_FILE} seq 1 type b\nfile {WRITES_FILE} seq 1 type i")?;
@@ -204,8 +204,7 @@ fn write_aof(
     }
     manifest.sync_all()?;
     file_ops::sync_dir(dir)?;
-    let (snapshot_ms, until_ms) =
-        (chain.snapshot.name.unix_ms, stop_ms.unwrap_or(chain.until_ms()));
+    let (snapshot_ms, until_ms) = (chain.snapshot.name.unix_ms, stop_ms.unwrap_or(chain.until_ms));
     Ok(RestoreSummary {
         timeline: chain.timeline,
         snapshot_ms,
@@ -236,7 +235,7 @@ pub(super) enum ReplayEvent<'a> {
 /// Calls `visit` with all that precedes the target. Returns the target's time, if it is reached.
 pub(super) fn replay(
     reader: BackupReader<'_>,
-    segments: &[StoredObject],
+    segments: &[SegmentSpan],
     target: RestoreTarget,
     visit: &mut dyn FnMut(ReplayEvent<'_>) -> io::Result<()>,
 ) -> Result<Option<u64>, BackupError> {

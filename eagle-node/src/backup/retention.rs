@@ -6,10 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use eagle_shard::compact_sort::CompactSort;
+
 use super::{
     catalog::{BackupCatalog, RestoreChain, StoredTimeline},
     claim::{BackupClaim, ClaimKind},
-    store::StoredObject,
+    name::ObjectName,
+    store::{SegmentSpan, StoredObject},
 };
 
 /// The oldest time that must stay restorable.
@@ -26,14 +29,22 @@ impl RetentionWindow {
     }
 }
 
-/// The names of the expired snapshots, segments and claims. In that order, an interruption leaves
-/// no snapshot without its segments.
+/// What has expired. If it is deleted in this order, an interruption leaves no snapshot without its
+/// segments.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct ExpiredObjects {
+    /// They are sorted.
+    pub(super) snapshots: Vec<ObjectName>,
+    pub(super) segments: Vec<SegmentSpan>,
+    pub(super) claims: Vec<String>,
+}
+
 pub(super) fn expired_objects(
     catalog: &BackupCatalog,
     own: &BackupClaim,
     window: RetentionWindow,
-) -> [Vec<String>; 3] {
-    let mut expired: [Vec<String>; 3] = Default::default();
+) -> ExpiredObjects {
+    let mut expired = ExpiredObjects::default();
     let claims = || catalog.claims.iter().filter(|claim| claim.group == own.group);
     if claims().rfind(|it| it.kind != ClaimKind::Late).is_none_or(|head| head.nonce != own.nonce) {
         return expired;
@@ -47,38 +58,41 @@ pub(super) fn expired_objects(
     let (mut has_latest, mut has_old) = (false, false);
     for timeline in catalog.of_group(own.group).rev() {
         let chains = catalog.chains(timeline);
-        let old = chains.iter().rfind(|chain| window.is_old(&chain.first()));
+        let old = chains.iter().rfind(|chain| window.is_old(&chain.first));
         let base = old.or(chains.iter().rfind(|it| !it.inherited.is_empty())).or(chains.first());
-        let is_recent = !timeline.objects().all(|object| window.is_old(object));
+        let is_recent = !timeline.known_objects().all(|object| window.is_old(object));
         // The last chain before the window stands in for a gap at its start.
         let is_needed = is_recent || !has_latest || old.is_some() && !has_old;
         (has_latest, has_old) = (has_latest || base.is_some(), has_old || old.is_some());
-        let mut kept = base.filter(|_| is_needed).map(first_objects).unwrap_or_default();
+        for span in base.filter(|_| is_needed).into_iter().flat_map(RestoreChain::spans) {
+            let first = first_kept.entry(span.timeline).or_insert(u64::MAX);
+            *first = span.sequences.start.min(*first);
+        }
         if !is_own(timeline) || is_needed && base.is_none() {
-            kept.extend(timeline.objects().min());
-        }
-        for StoredObject { name, .. } in kept {
-            let first = first_kept.entry(name.timeline).or_insert(name.sequence);
-            *first = name.sequence.min(*first);
+            first_kept.insert(timeline.id, 0);
         }
     }
-    for StoredObject { name, .. } in catalog.of_group(own.group).flat_map(StoredTimeline::objects) {
-        if first_kept.get(&name.timeline).is_none_or(|first| name.sequence < *first) {
-            expired[name.kind as usize].push(name.to_string());
+    for StoredTimeline { id, snapshots, runs, .. } in catalog.of_group(own.group) {
+        let kept = first_kept.get(id).copied().unwrap_or(u64::MAX);
+        expired
+            .snapshots
+            .extend(snapshots.iter().map(|it| it.name).filter(|it| it.sequence < kept));
+        // A segment that was uploaded after the listing has not been judged.
+        if let (Some(first), Some(last)) = (runs.first(), runs.last())
+            && first.sequences().start < kept
+        {
+            let sequences = first.sequences().start..last.sequences().end.min(kept);
+            expired.segments.push(SegmentSpan { timeline: *id, sequences });
         }
     }
+    expired.snapshots.compact_sort();
     let is_unused = |claim: &&BackupClaim| {
         claim.timeline.is_some_and(|id| !first_kept.contains_key(&id))
             && claim.number < own.number
             && claim.stored_ms < window.stored_start_ms
     };
-    expired[2] = claims().filter(is_unused).map(BackupClaim::name).collect();
+    expired.claims = claims().filter(is_unused).map(BackupClaim::name).collect();
     expired
-}
-
-/// The first object of a chain in each of its timelines.
-fn first_objects(chain: &RestoreChain<'_>) -> Vec<StoredObject> {
-    chain.inherited.iter().map(|segments| segments[0]).chain([chain.first()]).collect()
 }
 
 #[cfg(test)]
@@ -89,9 +103,16 @@ mod tests {
             catalog::RestoreTarget,
             claim::ParentLink,
             name::{ObjectKind, TimelineId},
+            store::StoreListing,
         },
         shared::replication::data_set::DataSetId,
     };
+
+    fn catalog_of(objects: &[StoredObject], claims: &[BackupClaim]) -> BackupCatalog {
+        let mut listing = StoreListing::default();
+        objects.iter().for_each(|object| listing.add_object(*object));
+        BackupCatalog::new(listing, claims.to_vec())
+    }
 
     /// Timelines that may overlap, continue an earlier one, or have no claim.
     fn random_backup(rng: &mut fastrand::Rng) -> (Vec<StoredObject>, Vec<BackupClaim>) {
@@ -124,14 +145,19 @@ mod tests {
         let (mut rng, mut deleted) = (fastrand::Rng::with_seed(1), 0);
         for _ in 0..300 {
             let (mut objects, mut claims) = random_backup(&mut rng);
-            let before = BackupCatalog::new(objects.clone(), claims.clone());
+            let before = catalog_of(&objects, &claims);
             let window =
                 RetentionWindow { start_ms: rng.u64(..200), stored_start_ms: rng.u64(..200) };
-            let expired = expired_objects(&before, claims.last().unwrap(), window).concat();
-            deleted += expired.len();
-            objects.retain(|object| !expired.contains(&object.name.to_string()));
-            claims.retain(|claim| !expired.contains(&claim.name()));
-            let after = BackupCatalog::new(objects, claims);
+            let expired = expired_objects(&before, claims.last().unwrap(), window);
+            let is_expired = |StoredObject { name, .. }: &mut StoredObject| match name.kind {
+                ObjectKind::Snapshot => expired.snapshots.contains(name),
+                ObjectKind::Segment => expired.segments.iter().any(|span| {
+                    span.timeline == name.timeline && span.sequences.contains(&name.sequence)
+                }),
+            };
+            deleted += objects.extract_if(.., is_expired).count() + expired.claims.len();
+            claims.retain(|claim| !expired.claims.contains(&claim.name()));
+            let after = catalog_of(&objects, &claims);
             assert_eq!(after.missing_objects(), [""; 0]);
             let times = (window.start_ms.min(window.stored_start_ms)..200).map(RestoreTarget::Time);
             for target in times.chain([RestoreTarget::Latest]) {
@@ -150,10 +176,8 @@ mod tests {
         let names =
             [id.object(ObjectKind::Snapshot, 0, 10), id.object(ObjectKind::Snapshot, 1, 20)];
         let objects = names.map(|name| StoredObject { name, bytes: 1, stored_ms: name.unix_ms });
-        let catalog = BackupCatalog::new(objects.to_vec(), Vec::new());
-        let expired = names.map(|name| name.to_string());
-        let earliest =
-            |count: usize| catalog.earliest_ms(&BackupClaim::default(), &expired[..count]);
+        let catalog = catalog_of(&objects, &[]);
+        let earliest = |count: usize| catalog.earliest_ms(&BackupClaim::default(), &names[..count]);
         assert_eq!([0, 1, 2].map(earliest), [10, 20, 0]);
     }
 
@@ -165,10 +189,10 @@ mod tests {
         let own =
             BackupClaim { number: 9, nonce: 9, data_set, order_ms: 200, ..Default::default() };
         claims.extend([BackupClaim { kind: ClaimKind::Transfer, ..own.clone() }, own]);
-        let catalog = BackupCatalog::new(objects, claims);
+        let catalog = catalog_of(&objects, &claims);
         let window = RetentionWindow { start_ms: 1000, stored_start_ms: 1000 };
         for claim in &catalog.claims {
-            assert_eq!(expired_objects(&catalog, claim, window).concat(), [""; 0]);
+            assert_eq!(expired_objects(&catalog, claim, window), ExpiredObjects::default());
         }
     }
 }

@@ -26,7 +26,7 @@ use super::{
     name::format_time,
     reader::{BackupReader, ReadProgress},
     restore::{GroupRestore, STAGING_PREFIX, plan_deployment, restore},
-    store::{BackupStore, RETRY_DELAY_MAX, RETRY_DELAY_MIN, StoreUrl, StoredObject},
+    store::{BackupStore, RETRY_DELAY_MAX, RETRY_DELAY_MIN, StoreUrl},
 };
 use crate::{
     cluster::driver::seed_survey::{SeedState, SeedSurvey},
@@ -213,8 +213,8 @@ impl RestoreLog {
 }
 
 impl ReadProgress for RestoreLog {
-    fn expect(&self, objects: &[StoredObject]) {
-        self.bytes_left.update(|left| left + objects.iter().map(|it| it.bytes).sum::<u64>());
+    fn expect(&self, bytes: u64) {
+        self.bytes_left.update(|left| left + bytes);
     }
 
     fn advance(&self, bytes: u64) {

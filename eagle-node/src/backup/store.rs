@@ -6,6 +6,8 @@
 
 mod folder;
 mod listing;
+mod runs;
+mod timeline_folder;
 mod upload;
 
 use std::{
@@ -38,7 +40,10 @@ use object_store::{
 use tokio::runtime::{Builder, Runtime};
 use url::Url;
 
-pub(super) use self::listing::ListedFile;
+pub(super) use self::{
+    listing::ListedFile,
+    runs::{SegmentRun, SegmentSpan, StoreListing},
+};
 use super::{claim::ClaimCache, error::BackupError, name::ObjectName};
 
 /// The bytes of one request, and how many such requests run at once.

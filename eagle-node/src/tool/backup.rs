@@ -28,7 +28,7 @@ use crate::{
         reader::{BackupReader, ReadProgress, RecordedWrite, WriteScanner},
         restore::{missing_key_warning, plan_deployment},
         segment::read_records,
-        store::{BackupStore, RetryPolicy, StoredObject},
+        store::{BackupStore, RetryPolicy},
     },
     client::request_parser::iter_args,
     config::units::{TIME_SYNTAX, parse_duration_s, parse_time_ms},
@@ -251,7 +251,7 @@ fn verify(
 ) -> Result<(), BackupError> {
     let snapshots: Vec<_> =
         catalog.timelines.iter().flat_map(|of| &of.snapshots).copied().collect();
-    terminal.expect(&snapshots);
+    terminal.expect(snapshots.iter().map(|snapshot| snapshot.bytes).sum());
     let (mut writes, mut keys) = (0_u64, 0_u64);
     scan_writes(reader, catalog, 0, terminal, |_, _| {
         writes += 1;
@@ -286,9 +286,11 @@ fn scan_writes(
     for problem in catalog.missing_objects() {
         terminal.report_damage(Err(BackupError::NotCovered(problem)))?;
     }
-    let segments = catalog.timelines.iter().flat_map(|it| catalog.needed_segments(it)).copied();
-    let segments: Vec<_> = segments.filter(|segment| segment.name.unix_ms >= since_ms).collect();
-    terminal.expect(&segments);
+    let mut segments: Vec<_> =
+        catalog.timelines.iter().flat_map(|it| catalog.needed_segments(it, since_ms)).collect();
+    for span in &mut segments {
+        terminal.expect(reader.store.narrow_span(span, &(since_ms..=u64::MAX))?.0);
+    }
     reader.read_segments(&segments, |name, bytes| {
         let mut scanner = WriteScanner::new(name);
         terminal.report_damage(read_records(name, bytes, |record| {
@@ -369,8 +371,8 @@ impl ToolOutput {
 }
 
 impl ReadProgress for ToolOutput {
-    fn expect(&self, objects: &[StoredObject]) {
-        self.bar.inc_length(objects.iter().map(|object| object.bytes).sum());
+    fn expect(&self, bytes: u64) {
+        self.bar.inc_length(bytes);
     }
 
     fn advance(&self, bytes: u64) {

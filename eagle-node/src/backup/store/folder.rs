@@ -2,8 +2,7 @@
 //! an entry that cannot be examined, and the latter panics if a thread cannot start.
 
 use std::{
-    fs::{self, DirEntry},
-    io,
+    fs, io,
     path::Path,
     pin::pin,
     task::{Context, Poll, Waker},
@@ -13,61 +12,72 @@ use std::{
 
 use eagle_shard::compact_sort::CompactSort;
 
-use super::{ListedFile, PARALLEL_PARTS};
-use crate::{backup::error::BackupError, file_ops};
+use super::{ListedFile, PARALLEL_PARTS, StoreListing, timeline_folder::TimelineFolder};
+use crate::{
+    backup::{error::BackupError, name::TimelineId},
+    file_ops,
+};
 
 /// The sorted names of the folders in a folder.
 pub(super) fn list_folders(dir: &Path) -> Result<Vec<String>, BackupError> {
     let mut names = Vec::new();
-    for entry in entries(dir)? {
-        let path = entry.path();
-        if file_ops::is_dir(&path).map_err(|error| store_error(&path, &error))? {
-            names.push(entry.file_name().to_string_lossy().into_owned());
-        }
-    }
+    visit_entries(dir, &mut |name| {
+        names.extend(is_dir(&dir.join(name))?.then(|| name.to_owned()));
+        Ok(())
+    })?;
     names.compact_sort();
     Ok(names)
 }
 
-/// The sorted files below a folder of the store whose names follow `after`.
-pub(super) fn list_files(
-    root: &Path,
-    folder: &str,
-    after: &str,
-) -> Result<Vec<ListedFile>, BackupError> {
-    let (mut files, mut dirs) = (Vec::new(), vec![root.join(folder)]);
-    while let Some(dir) = dirs.pop() {
-        for entry in entries(&dir)? {
-            let path = entry.path();
-            let failed = |error| store_error(&path, &error);
-            let name = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
-            // An unfinished upload is named `NAME#NUMBER`.
-            let is_listed = name.as_str() > after && !name.contains('#');
-            if !is_listed && entry.file_type().is_ok_and(|kind| kind.is_file()) {
-                continue;
+/// Lists everything below a folder of the store. As in a bucket, the claims come after their
+/// timelines, so no timeline seems to lack one.
+pub(super) fn list(root: &Path, folder: &str) -> Result<StoreListing, BackupError> {
+    let (mut listing, mut folders) = (StoreListing::default(), vec![folder.to_owned()]);
+    while let Some(folder) = folders.pop() {
+        visit_entries(&root.join(&folder), &mut |name| {
+            let name = Path::new(&folder).join(name).to_string_lossy().into_owned();
+            if let Some(timeline) = TimelineId::of_folder(&name) {
+                TimelineFolder { root, timeline }.add_to(&mut listing)?;
+            } else if is_dir(&root.join(&name))? {
+                folders.push(name);
+            } else if let Some(file) = examine(root, name)? {
+                listing.add_file(file);
             }
-            // Retention may have deleted it meanwhile.
-            let Some(found) = file_ops::metadata(&path).map_err(failed)? else { continue };
-            if found.is_dir() {
-                dirs.push(path);
-            } else if is_listed {
-                let since_epoch = found.modified().map_err(failed)?.duration_since(UNIX_EPOCH);
-                let stored_ms = since_epoch.unwrap_or_default().as_millis() as u64;
-                files.push(ListedFile { name, bytes: found.len(), stored_ms });
-            }
-        }
+            Ok(())
+        })?;
     }
-    files.compact_sort();
-    Ok(files)
+    Ok(listing)
 }
 
-fn entries(dir: &Path) -> Result<Vec<DirEntry>, BackupError> {
-    let entries = file_ops::optional(fs::read_dir(dir).and_then(Iterator::collect));
-    let mut entries: Vec<DirEntry> =
-        entries.map_err(|error| store_error(dir, &error))?.unwrap_or_default();
-    // The root of a volume has this folder, which only root may read.
-    entries.retain(|entry| entry.file_name() != "lost+found");
-    Ok(entries)
+/// `None` if there is no such file.
+pub(super) fn examine(root: &Path, name: String) -> Result<Option<ListedFile>, BackupError> {
+    let path = root.join(&name);
+    let failed = |error| store_error(&path, &error);
+    let found = file_ops::metadata(&path).map_err(failed)?;
+    let Some(found) = found.filter(|found| !found.is_dir()) else { return Ok(None) };
+    let since_epoch = found.modified().map_err(failed)?.duration_since(UNIX_EPOCH);
+    let stored_ms = since_epoch.unwrap_or_default().as_millis() as u64;
+    Ok(Some(ListedFile { name, bytes: found.len(), stored_ms }))
+}
+
+/// Visits the names in a folder, if it exists.
+pub(super) fn visit_entries(
+    dir: &Path,
+    visit: &mut dyn FnMut(&str) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let failed = |error| store_error(dir, &error);
+    for entry in file_ops::optional(fs::read_dir(dir)).map_err(failed)?.into_iter().flatten() {
+        match entry.map_err(failed)?.file_name().to_str() {
+            // The root of a volume has this folder, which only root may read.
+            Some("lost+found") | None => {}
+            Some(name) => visit(name)?,
+        }
+    }
+    Ok(())
+}
+
+fn is_dir(path: &Path) -> Result<bool, BackupError> {
+    file_ops::is_dir(path).map_err(|error| store_error(path, &error))
 }
 
 fn store_error(path: &Path, error: &io::Error) -> BackupError {

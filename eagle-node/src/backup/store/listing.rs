@@ -1,18 +1,24 @@
 //! Listings of the store. A week of segments takes hundreds of requests, so a failover lists only
 //! the folders and the end of one timeline.
 
+use std::ops::ControlFlow;
+
 use eagle_shard::compact_sort::CompactSort;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use object_store::{ObjectMeta, path::Path as ObjectPath};
 
-use super::{BackupStore, StoreUrl, StoredObject, check_folder};
+use super::{
+    BackupStore, StoreUrl, StoredObject, check_folder,
+    runs::{ObjectVisitor, SegmentSpan, StoreListing},
+    timeline_folder::TimelineFolder,
+};
 use crate::backup::{
     error::BackupError,
-    name::{ObjectName, TimelineId},
+    name::{ObjectKind, ObjectName, TimelineId},
 };
 
 /// The objects in one response of S3.
-const PAGE_LEN: usize = 1000;
+pub(super) const PAGE_LEN: usize = 1000;
 
 /// Objects, and whether more may follow.
 type PageResult = Result<(Vec<StoredObject>, bool), BackupError>;
@@ -35,20 +41,49 @@ impl ListedFile {
 
 impl BackupStore {
     /// Lists everything below a folder, which may be empty for the root.
-    pub(crate) fn list(&self, folder: &str) -> Result<Vec<ListedFile>, BackupError> {
-        let mut files: Vec<ListedFile> = Vec::new();
-        loop {
-            let (page, has_more) =
-                self.list_page(folder, files.last().map_or("", |it| &it.name))?;
-            files.extend(page);
-            if !has_more {
-                return Ok(files);
-            }
+    pub(crate) fn list(&self, folder: &str) -> Result<StoreListing, BackupError> {
+        if let StoreUrl::Folder(root) = &self.url {
+            return self.while_mounted(|| super::folder::list(root, folder));
         }
+        let mut listing = StoreListing::default();
+        self.list_pages(folder, String::new(), &mut |file| {
+            listing.add_file(file);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(listing)
+    }
+
+    /// Visits the segments that the store has within a span.
+    pub(super) fn list_span(
+        &self,
+        &SegmentSpan { timeline, ref sequences }: &SegmentSpan,
+        visit: &mut ObjectVisitor<'_>,
+    ) -> Result<(), BackupError> {
+        if sequences.is_empty() {
+            return Ok(());
+        }
+        let is_wanted = |sequence| sequences.contains(&sequence);
+        if let Some(folder) = self.folder_of(timeline) {
+            return self.while_mounted(|| folder.list_segments(&is_wanted, visit));
+        }
+        let after = format!("{timeline}/{:010}", sequences.start);
+        self.list_pages(&timeline.to_string(), after, &mut |file| {
+            let is_segment = |it: &StoredObject| {
+                (it.name.timeline, it.name.kind) == (timeline, ObjectKind::Segment)
+            };
+            match file.to_object().filter(is_segment) {
+                Some(segment) if is_wanted(segment.name.sequence) => visit(segment),
+                Some(later) if later.name.sequence >= sequences.end => Ok(ControlFlow::Break(())),
+                _ => Ok(ControlFlow::Continue(())),
+            }
+        })
     }
 
     /// Lists the first objects of a timeline from a sequence number on.
     pub(crate) fn list_from(&self, timeline: TimelineId, sequence: u64) -> PageResult {
+        if let Some(folder) = self.folder_of(timeline) {
+            return Ok((self.while_mounted(|| folder.first_objects(sequence, PAGE_LEN))?, true));
+        }
         let after = format!("{timeline}/{sequence:010}");
         let (page, has_more) = self.list_page(&timeline.to_string(), &after)?;
         Ok((page.iter().filter_map(ListedFile::to_object).collect(), has_more))
@@ -56,14 +91,16 @@ impl BackupStore {
 
     /// Lists the last objects of a timeline.
     pub(crate) fn list_end(&self, timeline: TimelineId) -> Result<Vec<StoredObject>, BackupError> {
-        find_last_page(&|sequence| self.list_from(timeline, sequence))
+        match self.folder_of(timeline) {
+            Some(folder) => self.while_mounted(|| folder.last_objects(PAGE_LEN)),
+            None => find_last_page(&|sequence| self.list_from(timeline, sequence)),
+        }
     }
 
     /// Lists the folders in a folder.
     pub(crate) fn list_folders(&self, folder: &str) -> Result<Vec<String>, BackupError> {
-        check_folder(&self.url)?;
         if let StoreUrl::Folder(root) = &self.url {
-            let names = super::folder::list_folders(&root.join(folder))?;
+            let names = self.while_mounted(|| super::folder::list_folders(&root.join(folder)))?;
             return Ok(names.iter().map(|name| format!("{folder}{name}")).collect());
         }
         let path = self.path(folder);
@@ -72,12 +109,43 @@ impl BackupStore {
         Ok(names.map(|name| format!("{folder}{name}")).collect())
     }
 
-    /// A folder of a file system has no order, so it is one page.
-    fn list_page(&self, folder: &str, after: &str) -> Result<(Vec<ListedFile>, bool), BackupError> {
+    fn folder_of(&self, timeline: TimelineId) -> Option<TimelineFolder<'_>> {
+        let StoreUrl::Folder(root) = &self.url else { return None };
+        Some(TimelineFolder { root, timeline })
+    }
+
+    /// The files of a volume that is unmounted before or during a listing would seem deleted.
+    fn while_mounted<T>(
+        &self,
+        list: impl FnOnce() -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
         check_folder(&self.url)?;
-        if let StoreUrl::Folder(root) = &self.url {
-            return Ok((super::folder::list_files(root, folder, after)?, false));
+        let listing = list()?;
+        check_folder(&self.url).map(|()| listing)
+    }
+
+    /// Visits the objects below a folder of a bucket whose names follow `after`, in order.
+    fn list_pages(
+        &self,
+        folder: &str,
+        mut after: String,
+        visit: &mut dyn FnMut(ListedFile) -> Result<ControlFlow<()>, BackupError>,
+    ) -> Result<(), BackupError> {
+        loop {
+            let (page, has_more) = self.list_page(folder, &after)?;
+            for file in page {
+                after.clone_from(&file.name);
+                if visit(file)?.is_break() {
+                    return Ok(());
+                }
+            }
+            if !has_more {
+                return Ok(());
+            }
         }
+    }
+
+    fn list_page(&self, folder: &str, after: &str) -> Result<(Vec<ListedFile>, bool), BackupError> {
         let (root, folder) = (self.path(""), self.path(folder));
         // A listed name is encoded already.
         let offset =
@@ -126,7 +194,6 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::backup::name::ObjectKind;
 
     #[test]
     fn the_end_of_a_timeline_takes_few_requests() {

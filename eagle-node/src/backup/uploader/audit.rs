@@ -1,7 +1,11 @@
 //! An *audit* lists the store, and asks the planner whether the current timeline can be restored.
-//! The state `ok` needs one. After a snapshot, it also applies the retention.
+//! The state `ok` needs one. After a snapshot, it also applies the retention. Between snapshots
+//! it lists only the segments since the last one, unless something is missing.
 
-use std::time::{Duration, Instant};
+use std::{
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
 
 use super::{SpoolUploader, claims::HeldClaim};
 use crate::backup::{
@@ -9,7 +13,7 @@ use crate::backup::{
     error::BackupError,
     name::{ObjectKind, ObjectName, TimelineId},
     retention::{RetentionWindow, expired_objects},
-    store::{BackupStore, StoredObject},
+    store::{BackupStore, SegmentSpan, StoredObject},
 };
 
 const AUDIT_INTERVAL: Duration = Duration::from_secs(3600);
@@ -65,7 +69,9 @@ impl SpoolUploader {
 
     pub(super) fn audit(&self, store: &BackupStore) -> Result<(), BackupError> {
         let requests @ [snapshot, segment] = self.state().audit.requests;
-        if let Some(held) = self.held_claim() {
+        let is_renewed =
+            snapshot.is_none() && segment.is_some_and(|it| self.renew_audit(store, it));
+        if let Some(held) = self.held_claim().filter(|_| !is_renewed) {
             let catalog = BackupCatalog::load(store, held.claim.group)?;
             let id = held.claim.timeline.expect("a server claims a timeline");
             let segment = segment.filter(|name| name.timeline == id);
@@ -98,6 +104,22 @@ impl SpoolUploader {
         Ok(())
     }
 
+    /// Returns whether the snapshot of the last audit still restores its timeline up to a segment.
+    fn renew_audit(&self, store: &BackupStore, segment: ObjectName) -> bool {
+        let (last, timeline) = (self.state().audit.restorable, segment.timeline);
+        let Some(RestorableTimeline { id, snapshot, .. }) = last else { return false };
+        let span =
+            SegmentSpan { timeline, sequences: snapshot.name.sequence..segment.sequence + 1 };
+        // A full audit tells an error from a missing object.
+        let is_whole = [id, snapshot.name.timeline] == [timeline; 2]
+            && matches!(store.stored_ms(&snapshot.name.to_string()), Ok(Some(_)))
+            && store.visit_segments(&span, &mut |_| Ok(ControlFlow::Continue(()))).is_ok();
+        if is_whole && let Some(last) = &mut self.state().audit.restorable {
+            last.audited_at = Instant::now();
+        }
+        is_whole
+    }
+
     fn apply_retention(
         &self,
         store: &BackupStore,
@@ -110,8 +132,10 @@ impl SpoolUploader {
             [snapshot.unix_ms, stored_ms].map(|now_ms| now_ms.saturating_sub(held.retention_ms()));
         let window = RetentionWindow { start_ms, stored_start_ms };
         let expired = expired_objects(catalog, &held.claim, window);
-        let from_ms = catalog.earliest_ms(&held.claim, &expired[ObjectKind::Snapshot as usize]);
+        let from_ms = catalog.earliest_ms(&held.claim, &expired.snapshots);
         self.state().audit.from_ms = from_ms;
-        expired.iter().try_for_each(|names| store.delete(names))
+        store.delete(&expired.snapshots.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+        expired.segments.iter().try_for_each(|span| store.delete_span(span))?;
+        store.delete(&expired.claims)
     }
 }

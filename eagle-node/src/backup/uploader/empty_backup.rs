@@ -15,7 +15,7 @@ use crate::{
         error::BackupError,
         reader::{BackupReader, ReadProgress, WriteScanner},
         segment::read_records,
-        store::{BackupStore, StoredObject},
+        store::BackupStore,
     },
     topology::GroupId,
 };
@@ -55,7 +55,8 @@ fn check_no_keys(store: &BackupStore, group: Option<GroupId>) -> Result<(), Back
             let visit = |item: &RdbItem| check(matches!(item, RdbItem::Key(_)));
             reader.read_snapshot(snapshot, &mut io::sink(), visit)?;
         }
-        reader.read_segments(&timeline.segments, |name, bytes| {
+        let spans: Vec<_> = timeline.runs.iter().map(|run| run.span_from(0)).collect();
+        reader.read_segments(&spans, |name, bytes| {
             let mut scanner = WriteScanner::new(name);
             read_records(name, bytes, |record| {
                 scanner.scan(record, |write| check(!write.keys().is_empty()))
@@ -68,6 +69,6 @@ fn check_no_keys(store: &BackupStore, group: Option<GroupId>) -> Result<(), Back
 struct NoProgress;
 
 impl ReadProgress for NoProgress {
-    fn expect(&self, _: &[StoredObject]) {}
+    fn expect(&self, _: u64) {}
     fn advance(&self, _: u64) {}
 }

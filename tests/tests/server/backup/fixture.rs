@@ -60,6 +60,13 @@ impl TestStore {
 
     /// Starts a server that backs up to it, and waits for a state of the backup.
     pub(super) fn start(&self, dir: &Arc<TempDir>, options: &str, state: &str) -> ServerProcess {
+        let server = self.launch(dir, options);
+        await_state(server.address(), state);
+        server
+    }
+
+    /// The same without waiting for the backup.
+    pub(super) fn launch(&self, dir: &Arc<TempDir>, options: &str) -> ServerProcess {
         let line = format!(
             "--shards 2 --enable-debug-command yes --shutdown-timeout 60 --backup-url {} {options}",
             self.url
@@ -68,9 +75,7 @@ impl TestStore {
         let variables: Vec<_> =
             self.variables.iter().map(|(name, value)| (&**name, &**value)).collect();
         let server = ServerProcess::start_at(&eagledb_path(), dir, free_port(), &variables, &args);
-        let server = server.expect("it starts");
-        await_state(server.address(), state);
-        server
+        server.expect("it starts")
     }
 
     /// Runs `eagle-node backup`. Returns its exit code and all of its output.

@@ -1,6 +1,7 @@
 //! Tests of `backup-url` and `eagle-node backup`. Those with random faults are in
 //! `identity` and `failover_group::backup`.
 
+mod aged;
 mod bucket;
 mod cluster;
 pub(crate) mod fixture;

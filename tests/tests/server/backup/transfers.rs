@@ -11,15 +11,22 @@ use std::{
 use eagle_tests::wait::wait_until;
 
 use super::{
+    aged::PastTimeline,
     bucket::bucket_at,
     fixture::{TestStore, backup_info, call, new_dir, note_digest, run, stop, write_megabytes},
 };
 
+/// The prefix of the backup's keys.
+pub(super) const ROOT: &str = "shop/eu/";
+const PAGE_LEN: usize = 1000;
+
 /// Gets the head of a request in lowercase, and returns the status and message of a refusal.
 type RefusalFn = Box<dyn FnMut(&str) -> Option<(u16, &'static str)> + Send>;
 
-struct MemoryBucket {
-    objects: BTreeMap<String, Vec<u8>>,
+pub(super) struct MemoryBucket {
+    pub(super) objects: BTreeMap<String, Vec<u8>>,
+    /// Further segments, which take no memory.
+    pub(super) past: PastTimeline,
     parts: BTreeMap<String, Vec<u8>>,
     /// The request lines that it has accepted.
     accepted: Vec<String>,
@@ -32,11 +39,11 @@ pub(crate) fn memory_bucket() -> TestStore {
 }
 
 impl MemoryBucket {
-    fn start(refusal: RefusalFn) -> (TestStore, Arc<Mutex<Self>>) {
+    pub(super) fn start(refusal: RefusalFn) -> (TestStore, Arc<Mutex<Self>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let store = bucket_at(listener.local_addr().unwrap().port(), &[]);
-        let (objects, parts, accepted) = Default::default();
-        let bucket = Arc::new(Mutex::new(Self { objects, parts, accepted, refusal }));
+        let (objects, past, parts, accepted) = Default::default();
+        let bucket = Arc::new(Mutex::new(Self { objects, past, parts, accepted, refusal }));
         let served = bucket.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -90,6 +97,7 @@ impl MemoryBucket {
             }
             ("put", Some(number), _) => self.parts.insert(number.to_owned(), body),
             ("put", ..) => self.objects.insert(key, body),
+            ("post", ..) if query("delete").is_some() => return self.delete_all(&body),
             ("post", ..) if query("uploads").is_some() => None,
             ("post", ..) => {
                 let parts: Vec<_> = std::mem::take(&mut self.parts).into_values().collect();
@@ -101,21 +109,35 @@ impl MemoryBucket {
         Some(b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>".into())
     }
 
+    fn delete_all(&mut self, request: &[u8]) -> Option<Vec<u8>> {
+        let mut rows = String::new();
+        for rest in str::from_utf8(request).ok()?.split("<Key>").skip(1) {
+            let (key, _) = rest.split_once('<')?;
+            self.objects.remove(key);
+            self.past.delete(key);
+            rows += &format!("<Deleted><Key>{key}</Key></Deleted>");
+        }
+        Some(format!("<DeleteResult>{rows}</DeleteResult>").into())
+    }
+
     fn list(&self, prefix: &str, after: Option<&str>, lists_folders: bool) -> Vec<u8> {
         let objects = self.objects.iter().filter(|(key, _)| Some(&***key) > after);
+        let past = self.past.segments_after(after.unwrap_or_default().trim_start_matches(ROOT));
+        let past = past.take(PAGE_LEN).map(|name| (format!("{ROOT}{name}"), 0));
+        let objects = objects.map(|(key, bytes)| (key.clone(), bytes.len())).chain(past);
         let rows = objects.filter_map(|(key, bytes)| {
             Some(match key.strip_prefix(prefix)?.split_once('/').filter(|_| lists_folders) {
                 Some((name, _)) => {
                     format!("<CommonPrefixes><Prefix>{prefix}{name}/</Prefix></CommonPrefixes>")
                 }
                 None => format!(
-                    "<Contents><Key>{key}</Key><Size>{}</Size>\
-                     <LastModified>2001-01-01T00:00:00Z</LastModified></Contents>",
-                    bytes.len()
+                    "<Contents><Key>{key}</Key><Size>{bytes}</Size>\
+                     <LastModified>2001-01-01T00:00:00Z</LastModified></Contents>"
                 ),
             })
         });
-        format!("<Result>{}</Result>", String::from_iter(rows.collect::<BTreeSet<_>>())).into()
+        let page: String = rows.collect::<BTreeSet<_>>().into_iter().take(PAGE_LEN).collect();
+        format!("<Result>{page}</Result>").into()
     }
 }
 
