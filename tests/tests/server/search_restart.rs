@@ -185,6 +185,24 @@ fn indexes_are_saved_without_a_request() {
 }
 
 #[test]
+fn small_changes_do_not_save_the_indexes() {
+    // Each round changes 2 % of the vectors, and pauses. The first may end the burst of the load.
+    let mut node = Node::new(3, 1);
+    let replace = |node: &mut Node, count: u32, round: u32| {
+        let lines = (0..count).map(|key| format!("HSET h:{key} v {:02}", (key + round) % 100));
+        node.conn.run_pipeline(lines);
+        thread::sleep(Duration::from_millis(200));
+        node.process.log().matches("saved its search").count()
+    };
+    replace(&mut node, 2000, 0);
+    node.save(0);
+    let saves = [1, 2, 3, 4, 5].map(|round| replace(&mut node, 40, round));
+    assert!(saves[4] <= saves[0] + 1, "{saves:?}");
+    replace(&mut node, 1000, 6);
+    wait_until("a save", || replace(&mut node, 0, 0) > saves[4]);
+}
+
+#[test]
 fn random_writes_and_restarts_leave_the_indexes_right() {
     // Writes arrive during a save, after it, and while the indexes are being loaded.
     for seed in seeds(0..1) {

@@ -1,9 +1,12 @@
 //! When a core saves the search indexes of its shard, and how they get to their file. It shares the
 //! file operations of checkpoints, and takes turns with them.
 //!
-//! A save is due once 1 % of an index is unsaved. It starts as soon as the indexes are idle, if it
-//! spares a restart more work than it takes. Otherwise saves are spaced so that they take at most
-//! 5 % of the time.
+//! A save writes all indexes, so it waits until a quarter of them has changed. 1 % of an index is
+//! enough once the log has grown by their size, as for a checkpoint, or at the end of a burst of
+//! writes that has had a save.
+//!
+//! It then starts as soon as the indexes are idle, if it spares a restart more work than it takes.
+//! Otherwise saves are spaced so that they take at most 5 % of the time.
 //!
 //! A save never delays or fails a command, and gives way to the pool on a full disk. After an error
 //! the previous file stays valid.
@@ -20,6 +23,8 @@ use crate::{
 
 /// Fewer documents are indexed again in milliseconds, and are saved only at shutdown or on request.
 const DOCUMENTS_MIN: u64 = 500;
+/// The bytes that a save may write for each that has changed.
+const BYTES_PER_CHANGED_BYTE: u64 = 4;
 /// The interval at which the indexes are examined, in microseconds.
 const POLL_US: u64 = 50_000;
 /// The least pause between two saves, while the indexes are idle and while they change.
@@ -46,6 +51,9 @@ pub(crate) struct IndexSaver {
     /// The start and end of the last save.
     start_us: u64,
     pub(super) end_us: u64,
+    /// The log's position at its start, and whether it has left out the end of a burst of writes.
+    start_position: u64,
+    is_in_burst: bool,
     /// The last save failed, which is logged only once.
     has_failed: bool,
 }
@@ -85,12 +93,18 @@ impl ShardEngine {
             true => IDLE_PAUSE_US.max(PAUSE_FACTOR * (state.end_us - state.start_us)),
             false => BUSY_PAUSE_US.max(PAUSE_FACTOR * (state.end_us - state.start_us)),
         };
+        let position = self.shard.log_position().raw();
+        let allowed_bytes = (BYTES_PER_CHANGED_BYTE * unsaved.changed_bytes)
+            .max(position.saturating_sub(state.start_position));
+        state.is_in_burst &= !is_idle || unsaved.work_us > 0;
         let is_due = self.config.checkpoint_bytes > 0
             && unsaved.documents >= DOCUMENTS_MIN
             && unsaved.work_us > 0
+            && (unsaved.bytes <= allowed_bytes || is_idle && state.is_in_burst || state.has_failed)
             && now >= state.end_us + if state.has_failed { RETRY_US } else { pause };
         if (is_due || state.is_requested) && !unsaved.is_building && self.shard.start_index_save() {
             (state.is_requested, state.start_us, self.background_due) = (false, now, true);
+            (state.start_position, state.is_in_burst) = (position, !is_idle);
             self.checkpointer.submit(CheckpointOp::BeginIndexes { bytes: unsaved.bytes }, actions);
         }
     }

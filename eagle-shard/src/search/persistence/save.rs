@@ -89,6 +89,8 @@ pub struct UnsavedIndexes {
     pub documents: u64,
     /// The file is about as large.
     pub bytes: u64,
+    /// The share of those bytes that a save would bring up to date. Unlinked vectors have none.
+    pub changed_bytes: u64,
     /// A rough estimate of the work that a restart would repeat, in microseconds. An index counts
     /// only once 1 % of it is unsaved.
     pub work_us: u64,
@@ -109,6 +111,9 @@ impl Shard {
         for LocalIndex { index, build, unsaved_docs, .. } in &self.search.indexes {
             all.documents += index.len();
             all.bytes += index.bytes() as u64;
+            let changed =
+                index.len().min(*unsaved_docs).saturating_sub(index.pending_vector_count());
+            all.changed_bytes += index.bytes() as u64 / index.len().max(1) * changed;
             all.is_building |= build.is_some();
             if *unsaved_docs >= index.len() / 100 {
                 let cost = if index.definition.has_graph() { VECTOR_US } else { DOCUMENT_US };
@@ -119,6 +124,8 @@ impl Shard {
             let (len, unsaved) = (graph.len() as u64, graph.added.saturating_sub(graph.saved));
             all.documents += len;
             all.bytes += graph.bytes() as u64;
+            let changed = len.min(unsaved).saturating_sub(graph.pending_count());
+            all.changed_bytes += graph.bytes() as u64 / len.max(1) * changed;
             all.indexed_keys += graph.added;
             all.work_us += if unsaved >= len / 100 { VECTOR_US * len.min(unsaved) } else { 0 };
         }
