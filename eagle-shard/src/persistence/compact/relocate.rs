@@ -111,6 +111,7 @@ impl Shard {
         if entry.has_expiry() && !self.walker.expiries.is_empty() {
             // The index may have left its expiry to a walk over the old extent.
             key_index.record_expiry(pos, self.log.read(moved).expiry().unwrap_or(u64::MAX));
+            self.walker.expiries.on_moved(&self.log, moved);
         }
         Ok(true)
     }

@@ -8,14 +8,14 @@
 //!
 //! A walk only pays if it finds many expired keys. The *early* keys, which expire long before the
 //! next walk, are remembered and read one by one. So the bytes read follow the keys that expire,
-//! and not the size of the pool.
+//! and not the size of the pool. An extent that compaction fills is noted while it is in memory.
 //!
 //! Notes are lost in a restart, but the index's bounds on expiry times are not. So a bucket with a
 //! cold key stays due from time to time, and notes its extent again.
 
 use std::collections::BTreeSet;
 
-use eagle_pmem::{ExtentId, ExtentWalk, Log, PoolOffset, RecordKind};
+use eagle_pmem::{ExtentId, ExtentState, ExtentWalk, Log, PoolOffset, RecordKind};
 
 use super::Availability;
 use crate::{
@@ -25,9 +25,11 @@ use crate::{
     shard::Shard,
 };
 
-/// An extent is walked again when one in this many of its keys with an expiry has expired, and more
-/// than the second number.
-const KEYS_PER_EXPIRED_KEY: usize = 16;
+/// An extent is walked again when a key has expired for each so many of its bytes. That is at least
+/// a quarter of its keys with an expiry. It is at most two thirds, because an early key takes
+/// 16 bytes, and compaction has usually come by then.
+const BYTES_PER_EXPIRED_KEY: usize = 2 << 10;
+/// No walk is scheduled for so few keys.
 const EXPIRED_KEYS_MIN: usize = 4;
 /// How long an expired key may wait for that walk, in milliseconds.
 const DELAY_MS_MAX: u64 = 60_000;
@@ -90,6 +92,8 @@ pub(crate) struct ExtentExpiries {
     /// The capacity of all lists of early keys.
     early_key_count: usize,
     walk: Option<ExpiryWalk>,
+    /// Where compaction has last put a key with an expiry.
+    last_moved: Option<PoolOffset>,
 }
 
 impl ExtentExpiries {
@@ -114,6 +118,17 @@ impl ExtentExpiries {
                 self.set(id, NotedExtent { sequence, ..NotedExtent::default() });
                 0
             }
+        }
+    }
+
+    /// Records that compaction has moved a key with an expiry here. An extent that it has filled is
+    /// the next to leave memory, so a walk now saves a load.
+    pub(crate) fn on_moved(&mut self, log: &Log, offset: PoolOffset) {
+        if let Some(last) = self.last_moved.replace(offset)
+            && log.is_tiered()
+            && log.extent(log.extent_of(last)).state() == ExtentState::Sealed
+        {
+            self.note(log, last);
         }
     }
 
@@ -157,17 +172,19 @@ impl ExtentExpiries {
         }
         self.early_key_count -= keys.capacity();
         change(keys);
-        keys.sort_unstable_by(|one, other| other.cmp(one));
         keys.shrink_to(2 * keys.len());
         self.early_key_count += keys.capacity();
         self.early_schedule.extend(keys.last().map(|(time, _)| (*time, id)));
     }
 
-    /// Removes an extent that is due from the schedule.
-    fn pop_due(&mut self, log: &Log, now: UnixMs) -> Option<ExtentId> {
+    /// Removes the next extent from the schedule, if it is due and can be walked.
+    fn pop_due(&mut self, log: &Log, now: UnixMs, may_load: bool) -> Option<ExtentId> {
         loop {
-            self.schedule.first().filter(|(due_ms, _)| *due_ms <= now.0)?;
-            let (_, id) = self.schedule.pop_first()?;
+            let &(due_ms, id) = self.schedule.first()?;
+            if due_ms > now.0 || !may_load && log.is_extent_cold(id) {
+                return None;
+            }
+            self.schedule.pop_first();
             if self.by_extent[id.raw() as usize].sequence == log.extent(id).sequence() {
                 return Some(id);
             }
@@ -177,15 +194,19 @@ impl ExtentExpiries {
 
 impl ExpiryWalk {
     /// When its extent is walked again, and which keys cannot wait for that.
-    fn into_note(mut self, now: UnixMs) -> NotedExtent {
-        let nth = (self.expiries.len() / KEYS_PER_EXPIRED_KEY).max(EXPIRED_KEYS_MIN);
+    fn into_note(mut self, extent_bytes: usize, now: UnixMs) -> NotedExtent {
+        let keys = self.expiries.len();
+        let nth = (extent_bytes / BYTES_PER_EXPIRED_KEY)
+            .clamp(keys / 4, keys * 2 / 3)
+            .max(EXPIRED_KEYS_MIN);
         let mut walk_ms = u64::MAX;
-        if nth < self.expiries.len() {
+        if nth < keys {
             let (_, (time, _), _) = self.expiries.select_nth_unstable(nth);
             walk_ms = (*time).max(now.0 + INTERVAL_MS_MIN);
         }
         self.expiries.retain(|(time, _)| time + DELAY_MS_MAX < walk_ms);
         self.expiries.shrink_to_fit();
+        self.expiries.sort_unstable_by(|one, other| other.cmp(one));
         NotedExtent { sequence: self.position.sequence(), walk_ms, early_keys: self.expiries }
     }
 }
@@ -218,7 +239,7 @@ impl Shard {
             self.walker.expiries.change_early_keys(id, |keys| {
                 keys.pop();
                 if let RecordOutcome::Later(time) = outcome {
-                    keys.push((time, offset));
+                    keys.insert(keys.partition_point(|(other, _)| *other > time), (time, offset));
                 }
             });
             done += 1;
@@ -254,10 +275,8 @@ impl Shard {
     }
 
     fn start_expiry_walk(&mut self, now: UnixMs) -> Option<ExpiryWalk> {
-        if self.log.has_cold_data() && !self.may_load() {
-            return None;
-        }
-        let id = self.walker.expiries.pop_due(&self.log, now)?;
+        let may_load = self.may_load();
+        let id = self.walker.expiries.pop_due(&self.log, now, may_load)?;
         self.charge_load(id);
         let (position, was_cold) = (self.log.start_walk(id), self.log.is_extent_cold(id));
         Some(ExpiryWalk { position, expiries: Vec::new(), was_cold })
@@ -275,7 +294,9 @@ impl Shard {
         if walk.was_cold {
             self.unload_extent(id);
         }
-        self.walker.expiries.set(id, walk.into_note(now));
+        self.walker
+            .expiries
+            .set(id, walk.into_note(self.log.extent(id).bytes_used() as usize, now));
     }
 
     /// Visits up to `budget` records. Returns how many, and whether the walk is at its end.

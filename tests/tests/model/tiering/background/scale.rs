@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use eagle_shard::call::DbId;
 
-use super::{Host, config, with_value, words};
+use super::{EXTENT_BYTES, Host, config, with_value, words};
 
 impl Host {
     pub(super) fn run_line(&mut self, line: &str) -> String {
@@ -58,6 +58,26 @@ fn sparse_expiries_do_not_reread_the_pool() {
     }
     let loads = host.shard.cold_stats().extent_loads;
     assert!((8..=12).contains(&loads), "{loads} loads of 10 extents");
+    host.check();
+}
+
+#[test]
+fn scattered_expiries_load_each_extent_a_few_times() {
+    // All keys expire within an hour. The loads include those of compaction.
+    let (mut host, keys) = (Host::empty(1 << 30), 1800);
+    host.maxmemory = Some(2 << 20);
+    for key in 0..keys {
+        host.load(&format!("SETEX key:{key} {}", 60 * (1 + key * 37 % 60)), 4000, 8);
+    }
+    host.make_all_cold();
+    host.now.0 += 60_000;
+    for minute in 1..=60 {
+        host.now.0 += 60_000;
+        (0..50).for_each(|_| host.turn());
+        host.turn_until("expiry", |shard| shard.usage().keys <= keys - keys / 60 * minute);
+    }
+    let loaded = host.shard.cold_stats().extent_loads as usize * EXTENT_BYTES;
+    assert!(loaded < 4 * keys * 4000, "{loaded} bytes were loaded");
     host.check();
 }
 
