@@ -12,15 +12,15 @@
 //! | --- | --- | --- | --- |
 //! | expiry of keys | an expiry bound in the index has passed | reads only the buckets that are due | debt per expiry set |
 //! | expiry of fields | a hash's first field is due; a flush | visits only those hashes | debt per expiry set |
-//! | expiry of cold keys | a share of an extent has expired | `tiering-mb-per-second` | debt per expiry set |
+//! | expiry of cold keys | a remembered key, or at least a quarter of an extent, has expired | a few reads of each byte, within `tiering-mb-per-second` | debt per expiry set |
 //! | freeing of cold records, postponed splits | a removal or a split needs cold records | reads only those, or their extent | debt per record |
 //! | lazy free | a flush; a large value is removed | visits each record once | debt per record |
 //! | checkpoint | `checkpoint-bytes` and the index's size were appended | writes less than the log | debt per byte |
 //! | compaction | dead space or tombstones exceed their bounds | [`crate::persistence::compact`] | debt per byte |
 //! | build of search and relation indexes | a new index; a start | one scan of the keys | debt per record |
 //! | freeing of search indexes | an index is dropped; a flush | visits each document once | debt per record |
-//! | save of search indexes | 1 % of an index is unsaved | a buffer of 1 MiB | debt per indexed key |
-//! | linking of vectors | a vector is added; a tenth are deleted | one insertion per vector | `VADD` links its own |
+//! | save of search indexes | a quarter has changed, or 1 % and their size was appended | writes four times the change, or less than the log | debt per indexed key |
+//! | linking of vectors | a vector is added; a tenth are deleted | one insertion per vector | debt per search, and per vector beyond a backlog; `VADD` and `VSIM` link at once |
 //! | eviction, moving data to the disk | the headroom of `maxmemory` or of the pool is in use | restores the headroom | the write frees memory, or waits |
 //! | release of memory | free or dead space exceeds its target | restores the target | writes wait at the physical budget |
 //! | filter of dead keys | tombstones exceed a share of the log | one pass per share of the log that dies | nobody: it only saves copies |

@@ -354,6 +354,7 @@ impl Core {
         if self.engine.shard.index_at_turn_end() {
             self.publish_flushed_definitions();
         }
+        self.engine.background_due |= self.engine.shard.take_link_request();
         self.metrics.timing.suspend();
         self.send_gated_responses(now);
         self.poll_pause(now);

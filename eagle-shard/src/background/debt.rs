@@ -25,6 +25,7 @@ pub(crate) enum Debt {
     Checkpoint,
     IndexBuild,
     IndexSave,
+    VectorLinks,
     /// It counts the bytes that writers have reserved. [`Shard::compact`] pays it.
     Compaction,
 }
@@ -40,6 +41,8 @@ impl Debt {
             Self::ColdWork => 1 << 12,
             // As much as a slice of an idle core, because a document may be large.
             Self::IndexBuild | Self::IndexSave => 1 << 9,
+            // About 2 ms. A link takes several times as long as the commands that cause it.
+            Self::VectorLinks => 1 << 13,
             // Dead records are skipped by their flags, and copying the live ones between them takes
             // about 50 to 100 us.
             Self::Compaction => 205 << 10,
@@ -55,6 +58,8 @@ struct DebtCauses {
     appended_records: u64,
     appended_bytes: u64,
     indexed_keys: u64,
+    /// In records, because only a graph knows its costs.
+    vector_links: u64,
 }
 
 /// A debt in records: what adds to it, and the task that pays it.
@@ -115,6 +120,15 @@ const RULES: &[DebtRule] = &[
         // That writes 2 KiB. A save is aborted if all documents change before it ends.
         charge: |causes| 8 * causes.indexed_keys,
         pay: Shard::continue_index_save,
+    },
+    DebtRule {
+        debt: Debt::VectorLinks,
+        charge: |causes| causes.vector_links,
+        // A graph cannot change while it is being saved.
+        pay: |shard, records| {
+            let done = shard.link_searched_vectors(records);
+            done + shard.continue_index_save(records.saturating_sub(done))
+        },
     },
 ];
 
@@ -178,6 +192,7 @@ impl Shard {
             appended_records: self.log.latest_version(),
             appended_bytes: self.log.position().raw(),
             indexed_keys: self.search.indexed_keys,
+            vector_links: 0,
         };
         let last = std::mem::replace(&mut self.scheduler.debts.charged, totals);
         DebtCauses {
@@ -186,6 +201,7 @@ impl Shard {
             appended_records: totals.appended_records.saturating_sub(last.appended_records),
             appended_bytes: totals.appended_bytes.saturating_sub(last.appended_bytes),
             indexed_keys: totals.indexed_keys.saturating_sub(last.indexed_keys),
+            vector_links: self.take_link_debt(),
         }
     }
 }

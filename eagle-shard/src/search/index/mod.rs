@@ -359,18 +359,6 @@ impl DocumentIndex {
         self.fields.iter().filter_map(FieldIndex::vectors).any(VectorIndex::has_work)
     }
 
-    /// Inserts pending vectors into their HNSW graphs. Returns the work done, in work units
-    /// (comparisons of numbers).
-    pub(super) fn insert_pending_vectors(&mut self, work: usize) -> usize {
-        let mut done = 0;
-        for vectors in self.vector_indexes_mut() {
-            if done < work {
-                done += vectors.maintain_graph(work - done);
-            }
-        }
-        done
-    }
-
     /// The number of vectors that are not in a graph yet.
     pub(super) fn pending_vector_count(&self) -> u64 {
         let vectors = self.fields.iter().filter_map(FieldIndex::vectors);

@@ -35,6 +35,7 @@ use crate::{
             save::IndexSave,
         },
         schema::{FieldSchema, IndexDefinition, catalog::IndexCatalog},
+        vector::vector_index::VectorIndex,
     },
     shard::Shard,
     value::{DOCUMENT, HASH},
@@ -172,6 +173,8 @@ pub(crate) struct LocalIndexes {
     pub(crate) has_file: bool,
     /// How often a key was indexed.
     pub(crate) indexed_keys: u64,
+    /// A writer has found a graph in debt.
+    has_new_link_debt: bool,
     pub(crate) cold: ColdIndexing,
     pub(crate) tasks: Vec<SearchTask>,
     pub(crate) cursors: Vec<AggregateCursor>,
@@ -314,6 +317,7 @@ impl LocalIndexes {
                     };
                     index.set_tiering(shard.is_tiered());
                     index.index_document(key, shard.now, expires_at, &fields);
+                    self.has_new_link_debt |= index.vector_indexes_mut().any(|it| it.has_debt());
                 }
                 _ => index.remove(key),
             }
@@ -573,13 +577,40 @@ impl Shard {
     /// Inserts vectors into their graphs within a budget of about `records` records. Returns the
     /// budget used.
     pub(crate) fn insert_pending_vectors(&mut self, records: usize) -> usize {
-        let (wanted, mut done) = (records.min(GRAPH_STEP_RECORDS) * WORK_PER_RECORD, 0);
+        let work = records.min(GRAPH_STEP_RECORDS) * WORK_PER_RECORD;
+        (self.maintain_graphs(work, |_| true) + self.maintain_element_graphs(work))
+            / WORK_PER_RECORD
+    }
+
+    /// The same for a debt, which goes only to the graphs that can have one.
+    pub(crate) fn link_searched_vectors(&mut self, records: usize) -> usize {
+        self.maintain_graphs(records * WORK_PER_RECORD, VectorIndex::is_searched) / WORK_PER_RECORD
+    }
+
+    fn maintain_graphs(&mut self, work: usize, is_wanted: fn(&VectorIndex) -> bool) -> usize {
+        let mut done = 0;
         for at in 0..self.search.indexes.len() {
-            if done < wanted && self.can_maintain_graph(at) {
-                done += self.search.indexes[at].index.insert_pending_vectors(wanted - done);
+            if done < work && self.can_maintain_graph(at) {
+                let graphs = self.search.indexes[at].index.vector_indexes_mut();
+                for graph in graphs.filter(|graph| is_wanted(graph)) {
+                    done += graph.maintain_graph(work.saturating_sub(done));
+                }
             }
         }
-        (done + self.maintain_element_graphs(wanted)) / WORK_PER_RECORD
+        done
+    }
+
+    /// Whether a write since the last call has found a graph in debt. Background work should then
+    /// not wait for the next tick.
+    #[inline]
+    pub fn take_link_request(&mut self) -> bool {
+        std::mem::take(&mut self.search.has_new_link_debt)
+    }
+
+    /// Takes the debts of all graphs, in records.
+    pub(crate) fn take_link_debt(&mut self) -> u64 {
+        let graphs = self.search.indexes.iter_mut().flat_map(|it| it.index.vector_indexes_mut());
+        (graphs.map(VectorIndex::take_debt).sum::<usize>() / WORK_PER_RECORD) as u64
     }
 
     /// Restarts the idle time of temporary indexes at the next [`Shard::find_idle_index`]. A

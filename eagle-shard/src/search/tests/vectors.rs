@@ -1,6 +1,7 @@
-//! Tests of vector fields whose exact distances come from the documents.
+//! Tests of vector fields whose exact distances come from the documents, and of their linking.
 
 use super::SearchFixture;
+use crate::{WorkBudget, call::UnixMs};
 
 #[test]
 fn an_index_of_codes_replies_like_one_of_floats() {
@@ -38,4 +39,29 @@ fn an_index_of_codes_replies_like_one_of_floats() {
         let bytes = fixture.shard.search.indexes.iter().map(|local| local.index.graph_bytes());
         assert!(bytes.min() < Some(200 * 100));
     }
+}
+
+#[test]
+fn a_saturated_shard_links_the_vectors_of_a_searched_index() {
+    // Slices have no budget. A first load pays nothing, its searches do, and then writers too.
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA v VECTOR HNSW 8 TYPE UINT8 DIM 8 DISTANCE_METRIC L2 EF_CONSTRUCTION 20",
+    ]);
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut unlinked_after = |count: u32, line: &str| {
+        for nth in 1..=count {
+            let vector: String = (0..8).map(|_| rng.alphabetic()).collect();
+            fixture.run(&line.replace('#', &nth.to_string()).replace('%', &vector));
+            if nth % 10 == 0 {
+                fixture.shard.index_dirty_keys();
+                let budget = WorkBudget { records: 0, is_idle: false };
+                fixture.shard.run_background(UnixMs(fixture.now), budget);
+            }
+        }
+        fixture.shard.search.indexes[0].index.pending_vector_count()
+    };
+    assert_eq!(unlinked_after(1200, "HSET a:# v %"), 1200);
+    let searched = unlinked_after(600, "FT.SEARCH i *=>[KNN^1^@v^$v] PARAMS 2 v % DIALECT 2");
+    let written = unlinked_after(1200, "HSET a:# v %");
+    assert!(searched < 400 && written < 400, "{searched}, {written}");
 }

@@ -6,8 +6,8 @@
 //!             └── exact ─┴─ through the graph ────▶ a search finds the nearest of both
 //! ```
 //!
-//! A write only adds its vector to the pending set. So it is searchable at once, and no client
-//! waits until it is *linked*: inserted into the graph.
+//! A write only adds its vector to the pending set. So it is searchable at once, before it is
+//! *linked*: inserted into the graph.
 //!
 //! Each vector of a document is a node. Equal or almost equal vectors would link only to each
 //! other, and trap every search that comes by. So only the first is linked, and *represents* the

@@ -9,8 +9,13 @@
 //!
 //! A *code* is a vector at one byte per dimension. A *doc ID* is a document's number in its index.
 //! Work is counted in *work units* (comparisons of numbers).
+//!
+//! A search compares each vector that is not *linked* into the graph yet, so on a saturated core
+//! ever slower searches would leave no time for linking. Therefore each search adds that work to
+//! the graph's debt ([`crate::background::debt`]), and beyond a backlog each new vector adds its
+//! insertion. A graph that was never searched has no debt, so a first bulk load is not slowed.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 
 use eagle_pmem::prefetch_slice;
 use roaring::RoaringBitmap;
@@ -32,12 +37,16 @@ const QUANTIZE_DIMENSIONS_MIN: usize = 64;
 const RADIUS_FACTOR: f64 = 1.05;
 /// The minimum `ef` of a range search.
 const RADIUS_EF: usize = 64;
+/// Writers pay beyond so many unlinked vectors, which cost a search less than the graph does.
+const BACKLOG_VECTORS: u64 = 128;
 
 /// The vector index of a field.
 #[derive(Debug)]
 pub(crate) struct VectorIndex {
     pub(super) graph: VectorGraph,
     vectors: FieldVectors,
+    /// The work that the shard has yet to charge. `None` until the first search.
+    debt: Cell<Option<usize>>,
 }
 
 /// The vectors of a field, by node.
@@ -97,6 +106,7 @@ impl VectorIndex {
         let [links, ef_construction, _] = params.hnsw.map(|number| number as usize);
         Self {
             graph: VectorGraph::new(links, ef_construction),
+            debt: Cell::new(None),
             vectors: FieldVectors {
                 params: params.clone(),
                 codes,
@@ -160,7 +170,31 @@ impl VectorIndex {
             if self.vectors.params.has_graph() {
                 self.graph.mark_pending(node);
             }
+            if self.is_searched() && self.pending_count() > BACKLOG_VECTORS {
+                self.add_debt(self.graph.ef_construction.saturating_mul(self.graph.degree));
+            }
         }
+    }
+
+    /// Adds the work of so many distances to its debt, unless there is nothing to link.
+    fn add_debt(&self, distances: usize) {
+        let work = distances.saturating_mul(self.vectors.distance_work());
+        let debt = self.debt.get().unwrap_or(0).saturating_add(work).min(u32::MAX as usize);
+        self.debt.set(Some(if self.has_work() { debt } else { 0 }));
+    }
+
+    pub(crate) fn has_debt(&self) -> bool {
+        self.debt.get() > Some(0)
+    }
+
+    /// Takes the work that searches and writers have added to its debt.
+    pub(crate) fn take_debt(&mut self) -> usize {
+        self.debt.get_mut().as_mut().map_or(0, std::mem::take)
+    }
+
+    /// Whether any search has tried to use the graph.
+    pub(crate) fn is_searched(&self) -> bool {
+        self.debt.get().is_some()
     }
 
     fn drop_freed_vectors(&mut self) {
@@ -212,6 +246,7 @@ impl VectorIndex {
     ) -> Option<HnswSearch> {
         let FieldVectors { params: VectorParams { hnsw: [.., ef_runtime], .. }, codes, .. } =
             &self.vectors;
+        self.add_debt(self.pending_count().min(candidates.len()) as usize);
         // Quantization may misorder the last of the nearest, so a few more are compared exactly.
         let more = if codes.is_some() { 2 + target.count / 4 } else { 0 };
         let ef = target.ef.unwrap_or(*ef_runtime as usize).max(target.count).saturating_add(more);
