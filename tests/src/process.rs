@@ -125,6 +125,28 @@ impl ServerProcess {
         variables: &[(&str, &str)],
         arguments: &[&str],
     ) -> Option<Self> {
+        let mut server = Self::spawn_at(binary, dir, port, variables, arguments);
+        let password = arguments.iter().skip_while(|word| **word != "--requirepass").nth(1);
+        if wait_until_ready(&mut server.child, port, password.copied()) {
+            return Some(server);
+        }
+        let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+        eprintln_log(binary, &log);
+        None
+    }
+
+    /// The same without waiting until it is ready.
+    ///
+    /// # Panics
+    /// If the binary cannot be run.
+    #[must_use]
+    pub fn spawn_at(
+        binary: &Path,
+        dir: &Arc<TempDir>,
+        port: u16,
+        variables: &[(&str, &str)],
+        arguments: &[&str],
+    ) -> Self {
         // Tests hold thousands of connections open, and shells usually allow 1,024.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("a higher limit");
@@ -148,7 +170,7 @@ impl ServerProcess {
                 command.env(name, value)
             };
         }
-        let mut child = command
+        let child = command
             .args(&arguments[..file])
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"])
             .arg(dir.path())
@@ -158,13 +180,7 @@ impl ServerProcess {
             .stderr(Stdio::from(log_file(dir.path())))
             .spawn()
             .unwrap_or_else(|error| panic!("{} starts: {error}", binary.display()));
-        let password = arguments.iter().skip_while(|word| **word != "--requirepass").nth(1);
-        if wait_until_ready(&mut child, port, password.copied()) {
-            return Some(Self { child, port, dir: Arc::clone(dir) });
-        }
-        let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
-        eprintln_log(binary, &log);
-        None
+        Self { child, port, dir: Arc::clone(dir) }
     }
 
     /// Debian's Redis, to compare with for everything in Redis 7.0.

@@ -189,7 +189,7 @@ fn small_changes_do_not_save_the_indexes() {
     // Each round changes 2 % of the vectors, and pauses. The first may end the burst of the load.
     let mut node = Node::new(3, 1);
     let replace = |node: &mut Node, count: u32, round: u32| {
-        let lines = (0..count).map(|key| format!("HSET h:{key} v {:02}", (key + round) % 100));
+        let lines = (0..count).map(|key| format!("HSET h:v{key} v {:02}", (key + round) % 100));
         node.conn.run_pipeline(lines);
         thread::sleep(Duration::from_millis(200));
         node.process.log().matches("saved its search").count()

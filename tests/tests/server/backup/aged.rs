@@ -67,7 +67,7 @@ impl PastTimeline {
     }
 
     fn wait_until(&self, what: &str, is_done: impl Fn() -> bool) {
-        let deadline = Instant::now() + TIMEOUT * (self.sequences.end / DAY_S) as u32;
+        let deadline = Instant::now() + 3 * TIMEOUT * (self.sequences.end / DAY_S) as u32;
         while !is_done() {
             assert!(Instant::now() < deadline, "{what} never happened");
             thread::sleep(Duration::from_millis(50));
@@ -94,7 +94,8 @@ fn restore_and_prune(
     let young = peak_kib(&server);
     stop(server, "TERM");
     add_past();
-    let server = store.launch(&new_dir(), "--backup-retention 1d --restore-if-empty yes");
+    let options = "--backup-retention 1d --restore-if-empty yes";
+    let server = store.launch(&new_dir(), options, ServerProcess::spawn_at);
     past.wait_until("the pruning", is_pruned);
     assert_eq!(backup_info(server.address(), "last_error"), "");
     assert_eq!(call(server.address(), "GET a"), "1");

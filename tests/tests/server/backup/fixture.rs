@@ -60,13 +60,18 @@ impl TestStore {
 
     /// Starts a server that backs up to it, and waits for a state of the backup.
     pub(super) fn start(&self, dir: &Arc<TempDir>, options: &str, state: &str) -> ServerProcess {
-        let server = self.launch(dir, options);
+        let server = self.launch(dir, options, ServerProcess::start_at).expect("it starts");
         await_state(server.address(), state);
         server
     }
 
-    /// The same without waiting for the backup.
-    pub(super) fn launch(&self, dir: &Arc<TempDir>, options: &str) -> ServerProcess {
+    /// Runs such a server with a constructor of [`ServerProcess`].
+    pub(super) fn launch<T>(
+        &self,
+        dir: &Arc<TempDir>,
+        options: &str,
+        start: impl FnOnce(&Path, &Arc<TempDir>, u16, &[(&str, &str)], &[&str]) -> T,
+    ) -> T {
         let line = format!(
             "--shards 2 --enable-debug-command yes --shutdown-timeout 60 --backup-url {} {options}",
             self.url
@@ -74,8 +79,7 @@ impl TestStore {
         let args: Vec<&str> = line.split_whitespace().collect();
         let variables: Vec<_> =
             self.variables.iter().map(|(name, value)| (&**name, &**value)).collect();
-        let server = ServerProcess::start_at(&eagledb_path(), dir, free_port(), &variables, &args);
-        server.expect("it starts")
+        start(&eagledb_path(), dir, free_port(), &variables, &args)
     }
 
     /// Runs `eagle-node backup`. Returns its exit code and all of its output.

@@ -9,7 +9,7 @@ const MB: u64 = 1 << 20;
 
 impl Host {
     /// Runs a write once it is admitted, and takes a turn after every `per_turn` on average.
-    fn load(&mut self, line: &str, value_len: usize, per_turn: u8) {
+    pub(super) fn load(&mut self, line: &str, value_len: usize, per_turn: u8) {
         self.wait_for_admission();
         self.run(&with_value(line, value_len));
         if self.rng.u8(0..per_turn) == 0 {
