@@ -61,7 +61,7 @@ fn a_saturated_shard_links_the_vectors_of_a_searched_index() {
         fixture.shard.search.indexes[0].index.pending_vector_count()
     };
     assert_eq!(unlinked_after(1200, "HSET a:# v %"), 1200);
-    let searched = unlinked_after(600, "FT.SEARCH i *=>[KNN^1^@v^$v] PARAMS 2 v % DIALECT 2");
+    let searched = unlinked_after(900, "FT.SEARCH i *=>[KNN^1^@v^$v] PARAMS 2 v % DIALECT 2");
     let written = unlinked_after(1200, "HSET a:# v %");
-    assert!(searched < 400 && written < 400, "{searched}, {written}");
+    assert!(searched < 600 && written < 600, "{searched}, {written}");
 }

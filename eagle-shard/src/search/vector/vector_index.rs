@@ -170,8 +170,11 @@ impl VectorIndex {
             if self.vectors.params.has_graph() {
                 self.graph.mark_pending(node);
             }
-            if self.is_searched() && self.pending_count() > BACKLOG_VECTORS {
-                self.add_debt(self.graph.ef_construction.saturating_mul(self.graph.degree));
+            if self.is_searched() {
+                // The cost of an insertion is only an estimate, so the debt rises with the backlog.
+                let backlogs = (self.pending_count() / BACKLOG_VECTORS) as usize;
+                let distances = self.graph.ef_construction.saturating_mul(self.graph.degree);
+                self.add_debt(distances.saturating_mul(backlogs));
             }
         }
     }
