@@ -15,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+use eagle_pmem::sync_directory;
+
 /// The pauses between the attempts of [`retry`].
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 
@@ -84,7 +86,21 @@ pub(crate) fn directory_of(path: &Path) -> &Path {
 
 /// Makes the names in a directory durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    sync_directory(&File::open(dir)?)
+}
+
+/// The bytes that a file system has available.
+pub(crate) fn free_bytes(stats: &rustix::fs::StatVfs) -> u64 {
+    eagle_pmem::free_bytes_from_blocks(stats.f_bavail, stats.f_blocks, stats.f_frsize)
+}
+
+/// Gives a new file the permissions of another, unless its file system has no `chmod`.
+pub(crate) fn copy_permissions(from: &Metadata, to: &File) -> io::Result<()> {
+    let lacks_chmod = |code| code == libc::EPERM || eagle_pmem::is_unsupported(code);
+    match to.set_permissions(from.permissions()) {
+        Err(error) if error.raw_os_error().is_some_and(lacks_chmod) => Ok(()),
+        result => result,
+    }
 }
 
 /// Removes a file of any size, if it exists. That is not durable yet.
@@ -112,11 +128,11 @@ fn change_durably(path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
     let before = read(path);
     let directory = File::open(directory_of(path))?;
     change(contents)?;
-    let synced = directory.sync_all();
+    let synced = sync_directory(&directory);
     if let (Err(_), Ok(before)) = (&synced, &before) {
         // The caller continues with the old contents, so the next start must see them too. If that
         // fails as well, the first error is more useful.
-        drop(retry(|| change(before.as_deref())).and_then(|()| directory.sync_all()));
+        drop(retry(|| change(before.as_deref())).and_then(|()| sync_directory(&directory)));
     }
     synced
 }
@@ -130,7 +146,7 @@ fn write_and_rename(path: &Path, contents: &[u8]) -> io::Result<()> {
         let mut file =
             File::options().write(true).create(true).truncate(true).mode(MODE).open(&temp_path)?;
         if let Some(old) = metadata(path)? {
-            file.set_permissions(old.permissions())?;
+            copy_permissions(&old, &file)?;
         }
         file.write_all(contents)?;
         file.sync_all()?;

@@ -166,7 +166,7 @@ impl CheckpointBlocks {
 }
 
 /// A validated, mapped checkpoint. Clones share the memory, which keeps its address as long as any
-/// clone exists.
+/// clone exists. The mapping is private, because some file systems refuse shared ones.
 #[derive(Clone, Debug)]
 pub struct MappedCheckpoint {
     bytes: Arc<CheckpointBytes>,
@@ -204,7 +204,8 @@ impl MappedCheckpoint {
         };
         // SAFETY: the directory lock gives us exclusive access to the file, which is only ever
         // replaced, never modified.
-        let mapped = unsafe { memmap2::Mmap::map(&file) }.map_err(to_error)?;
+        let mapped =
+            unsafe { memmap2::MmapOptions::new().map_copy_read_only(&file) }.map_err(to_error)?;
         let is_dax = crate::filesystem::has_dax_attribute(&file);
         if is_dax && !fault::try_read(&file, 0, mapped.len()) || !fault::try_fault_in(&mapped) {
             return Ok(None);
@@ -219,7 +220,7 @@ impl MappedCheckpoint {
     /// If the file cannot be mapped.
     pub fn from_file(file: &File, pool_id: u64, is_transient: bool) -> io::Result<Option<Self>> {
         // SAFETY: no other process can open the file, and its writer has finished.
-        let mapped = unsafe { memmap2::Mmap::map(file) }?;
+        let mapped = unsafe { memmap2::MmapOptions::new().map_copy_read_only(file) }?;
         let bytes = if is_transient { CheckpointBytes::Transient } else { CheckpointBytes::Mapped };
         Ok(Self::validate(bytes(mapped), pool_id))
     }

@@ -81,7 +81,41 @@ pub fn tracks_unwritten_space(file: &File) -> bool {
 /// If `fstatfs` fails.
 pub fn free_bytes(file: &File) -> io::Result<u64> {
     let stat = file_system(file)?;
-    Ok(stat.f_bavail.saturating_mul(u64::try_from(stat.f_bsize).unwrap_or_default()))
+    let block_bytes = u64::try_from(stat.f_bsize).unwrap_or_default();
+    Ok(free_bytes_from_blocks(stat.f_bavail, stat.f_blocks, block_bytes))
+}
+
+/// The same from the result of `statfs`. A file system that reports no size, such as ramfs, counts
+/// as having ample space, so only a failed write shows that it is full.
+#[must_use]
+pub fn free_bytes_from_blocks(available: u64, total: u64, block_bytes: u64) -> u64 {
+    const AMPLE_BYTES: u64 = 1 << 48;
+    if total == 0 { AMPLE_BYTES } else { available.saturating_mul(block_bytes) }
+}
+
+/// Whether an error code says that a file system lacks an operation, which no retry changes.
+#[must_use]
+pub fn is_unsupported(code: i32) -> bool {
+    matches!(code, libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS)
+}
+
+/// Makes the names in an open directory durable, if its file system has that operation.
+///
+/// # Errors
+/// On an I/O error.
+pub fn sync_directory(directory: &File) -> io::Result<()> {
+    match directory.sync_all() {
+        Err(error) if error.raw_os_error().is_some_and(is_unsupported) => Ok(()),
+        result => result,
+    }
+}
+
+/// Whether the file system refuses shared mappings, as FUSE does with direct I/O.
+#[must_use]
+pub fn refuses_shared_mappings(file: &File) -> bool {
+    let mapped = memmap2::MmapOptions::new().len(PROBE_BYTES).map_raw(file);
+    let code = mapped.err().and_then(|error| error.raw_os_error());
+    code.is_some_and(|code| code == libc::ENODEV || is_unsupported(code))
 }
 
 /// By how much the process's file size limit (`ulimit -f`) lets the file grow.

@@ -416,7 +416,7 @@ fn seek(file: &File, from: u64, whence: i32) -> io::Result<Option<u64>> {
 /// Syncs a file's directory, which makes its name durable.
 pub(crate) fn sync_parent_dir(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(dir)?.sync_all()
+    crate::filesystem::sync_directory(&File::open(dir)?)
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@
 //! Overwriting a page may allocate on copy-on-write file systems, and on those where anyone can
 //! make files share blocks at any time (`cp --reflink`, a snapshot). There the file is not mapped,
 //! and a commit takes two buffered writes. If one fails, replies wait for the write to the pool.
+//! The same applies on a file system without shared mappings.
 
 mod recovery;
 
@@ -196,7 +197,8 @@ impl Stage {
             .truncate(true)
             .open(&path)
             .map_err(to_error)?;
-        let is_mapped = crate::filesystem::overwrites_in_place(&file).map_err(to_error)?;
+        let is_mapped = crate::filesystem::overwrites_in_place(&file).map_err(to_error)?
+            && !crate::filesystem::refuses_shared_mappings(&file);
         Self::in_file(file, is_mapped, pool, boot_id).map_err(to_error)
     }
 

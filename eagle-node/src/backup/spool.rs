@@ -428,8 +428,7 @@ impl BackupSpool {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let stats = rustix::fs::statvfs(&self.dir)?;
-        Ok(stats.f_bavail * stats.f_frsize)
+        Ok(file_ops::free_bytes(&rustix::fs::statvfs(&self.dir)?))
     }
 
     fn lock(&self) -> MutexGuard<'_, SpoolIndex> {

@@ -584,7 +584,7 @@ impl Write for SnapshotOutput<'_> {
 /// The free space of a file system, and how much of it snapshots must leave.
 fn free_and_reserved_bytes(stats: &rustix::fs::StatVfs) -> (u64, u64) {
     let all = stats.f_blocks * stats.f_frsize;
-    (stats.f_bavail * stats.f_frsize, FREE_BYTES_MIN.min(all / FREE_SPACE_DIVISOR))
+    (file_ops::free_bytes(stats), FREE_BYTES_MIN.min(all / FREE_SPACE_DIVISOR))
 }
 
 /// The key counts of each database, summed over all shards.

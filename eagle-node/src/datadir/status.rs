@@ -142,17 +142,20 @@ fn refresh_disks(shared: &SharedState) {
 }
 
 /// The writable file systems of `dir`, `pool-dirs` and `snapshot-dir`, each under its first path.
+/// One that reports no size would look full, and is left out.
 fn disk_space(config: &Config) -> Vec<DiskSpace> {
     let (dir, mut devices) = (Path::new(&config.dir), std::collections::BTreeSet::new());
     let others = config.pool_dirs.iter().chain([&config.snapshot_dir]).map(|name| dir.join(name));
     let measure = |path: PathBuf| {
         let stats = rustix::fs::statvfs(&path).ok()?;
         let is_writable = !stats.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY);
-        (is_writable && devices.insert(fs::metadata(&path).ok()?.dev())).then(|| DiskSpace {
-            path: path.display().to_string(),
-            free_bytes: stats.f_bavail * stats.f_frsize,
-            total_bytes: stats.f_blocks * stats.f_frsize,
-        })
+        (is_writable && stats.f_blocks > 0 && devices.insert(fs::metadata(&path).ok()?.dev())).then(
+            || DiskSpace {
+                path: path.display().to_string(),
+                free_bytes: stats.f_bavail * stats.f_frsize,
+                total_bytes: stats.f_blocks * stats.f_frsize,
+            },
+        )
     };
     std::iter::once(dir.to_owned()).chain(others).filter_map(measure).collect()
 }

@@ -143,7 +143,10 @@ impl CheckpointFile {
             }
             (CheckpointStep::Syncing, Ok(_)) => CheckpointStep::Renaming,
             (CheckpointStep::Renaming, Ok(_)) => CheckpointStep::SyncingDirectory,
-            (CheckpointStep::SyncingDirectory, Ok(_)) => {
+            (CheckpointStep::SyncingDirectory, Err(code)) if !eagle_pmem::is_unsupported(code) => {
+                return self.finish(Err(code));
+            }
+            (CheckpointStep::SyncingDirectory, _) => {
                 self.file = None;
                 return self.finish(Ok(()));
             }

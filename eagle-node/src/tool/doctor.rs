@@ -8,13 +8,14 @@
 //! | 2 | something keeps a node from starting |
 //!
 //! It runs the checks of a start ([`crate::server::preflight`], `start`), and looks for problems
-//! that a start tolerates (`machine`, `storage`). It changes nothing but its own process limits.
+//! that a start tolerates (`machine`, `storage`, `file_system`). It leaves no change behind.
 //! Limits are those of whoever runs it: for the packaged service, run it as the service's user
 //! under the service's limits (`deploy/manual/install.md`).
 //!
 //! A *pool* is a shard's log file, and its *superblock* is its header. A `ResourcePlan` is the I/O
 //! backend and the number of shards that fit the system's limits.
 
+mod file_system;
 mod machine;
 mod start;
 mod storage;

@@ -160,8 +160,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if free < metadata.len() + reserved {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    fs::copy(from, to)?;
-    let file = File::open(to)?;
+    let mut file = File::create(to)?;
+    file_ops::copy_permissions(&metadata, &file)?;
+    io::copy(&mut File::open(from)?, &mut file)?;
     file.set_modified(metadata.modified()?)?;
     file.sync_all()
 }
@@ -174,9 +175,8 @@ fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()
         && let Some(before) = file_ops::metadata(final_path)?
     {
         let older = dated_path(final_path, before.modified()?);
-        match fs::hard_link(final_path, &older) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
+        if !file_ops::exists(&older)? {
+            link_or_copy(final_path, &older).inspect_err(|_| drop(file_ops::unlink(&older)))?;
         }
     }
     fs::rename(temp, final_path)?;

@@ -53,6 +53,8 @@ pub(super) fn check_directories(
         pool_dirs::configured(config).into_iter().map(|directory| directory.dir).collect();
     let mut findings: Vec<DoctorFinding> =
         dirs.iter().map(|directory| check_directory(config.pool, directory)).collect();
+    let writable = dirs.iter().filter(|directory| is_writable(directory));
+    findings.extend(writable.flat_map(|directory| super::file_system::probe(directory)));
     if cpus.numa_node_count() > 1 {
         findings.extend(check_numa_distance(&dirs, cpus, shards));
     }
