@@ -202,6 +202,9 @@ impl MappedCheckpoint {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(to_error(error)),
         };
+        if file.metadata().map_err(to_error)?.len() == 0 {
+            return Ok(None);
+        }
         // SAFETY: the directory lock gives us exclusive access to the file, which is only ever
         // replaced, never modified.
         let mapped =

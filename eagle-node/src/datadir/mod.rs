@@ -5,6 +5,7 @@
 //! [`crate::replication`] and [`crate::cluster`].
 
 pub(crate) mod backlog_file;
+pub(crate) mod checkpoint_file;
 pub(crate) mod contents;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;

@@ -51,7 +51,7 @@ use eagle_shard::{
 };
 
 use super::{
-    backlog_file, contents,
+    backlog_file, checkpoint_file, contents,
     pool_dirs::{self, PoolDir},
     reshard::{self, ReshardJob},
     resume,
@@ -128,14 +128,7 @@ impl Pool {
             }
         }
         if !shard.was_restored_from_checkpoint() {
-            if matches!(file_ops::exists(&path), Ok(true)) && !accept_damage {
-                tracing::warn!(
-                    "{} is damaged, or does not fit the pool. It is removed, and this start reads \
-                     the whole pool",
-                    path.display()
-                );
-            }
-            MappedCheckpoint::remove(&path)?;
+            checkpoint_file::reset(&path, accept_damage)?;
         }
         Ok((shard, self.growth_file))
     }
@@ -231,6 +224,7 @@ impl PoolSet {
         });
         let at_startup = at_startup.transpose()?;
         for (_, path) in &existing_pools {
+            on_file(path, checkpoint_file::remove_if_left_over)?;
             let bytes = stage::recover(path, config.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
             if bytes > 0 {

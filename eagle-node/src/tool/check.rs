@@ -44,6 +44,7 @@ use crate::{
     cluster::{failover::position_file, verify_state_file},
     config::{Config, PoolMode},
     datadir::{
+        checkpoint_file,
         contents::{StartupPlan, inspect},
         pools::{self, checkpoint_path, lock_shared},
         search_indexes::index_path,
@@ -337,7 +338,7 @@ fn check_checkpoint(
 ) -> Result<CheckpointState, PoolCheckError> {
     let checkpoint_file = checkpoint_path(path);
     // A pool that resharding has yet to rename is next to the checkpoint of its predecessor.
-    if !file_ops::exists(&checkpoint_file).map_err(PoolCheckError::Unreadable)?
+    if !checkpoint_file::exists(&checkpoint_file).map_err(PoolCheckError::Unreadable)?
         || path.extension().is_some_and(|end| end != "pool")
     {
         return Ok(CheckpointState::None);

@@ -65,11 +65,15 @@ impl Node {
         }
     }
 
+    fn wait_for_checkpoint(&self) {
+        let path = self.server.dir().join("shard-00.checkpoint");
+        wait_until("there is a checkpoint", || fs::metadata(&path).is_ok_and(|it| it.len() > 0));
+    }
+
     /// Changes values of each kind, after a checkpoint.
     fn change_after_checkpoint(&mut self) {
         self.run(&["BGREWRITEAOF"]);
-        let checkpoint = self.server.dir().join("shard-00.checkpoint");
-        wait_until("there is a checkpoint", || checkpoint.exists());
+        self.wait_for_checkpoint();
         for number in (0..VALUES).step_by(8) {
             self.run(&["SET", &format!("a:{number}"), "new"]);
             self.run(&["DEL", &format!("fields:{number}"), &format!("hash:{}", number + 1)]);
@@ -184,7 +188,7 @@ fn loaded_data_does_not_depend_on_the_page_cache() {
     let value = "v".repeat(8 << 10);
     node.conn.run_pipeline((0..1024).map(|nth| format!("HSET large {nth} {value}")));
     node.run(&["BGREWRITEAOF"]);
-    wait_until("there is a checkpoint", || node.server.dir().join("shard-00.checkpoint").exists());
+    node.wait_for_checkpoint();
     for (keeps_checkpoint, tiering) in [(true, "no"), (true, "yes"), (false, "no")] {
         node = node.restart_cold(keeps_checkpoint, &["--tiering", tiering]);
         node.run(&["CONFIG", "SET", "tiering", "no"]);
