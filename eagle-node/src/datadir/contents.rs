@@ -5,16 +5,22 @@
 //! Invariant: each file with data that is not loaded yields an error or a warning.
 
 use std::{
+    error::Error,
     fs, io,
     path::{Path, PathBuf},
 };
 
-use eagle_pmem::PoolFile;
+use eagle_pmem::{MappedCheckpoint, PoolFile, stage};
+use eagle_shard::{
+    checkpoint_database_count,
+    shard::{Shard, ShardConfig},
+};
 
 use super::{
     functions, index_definitions,
     pools::{self, on_file, pool_error, pool_file_name},
     snapshot::{dated_snapshots, preserve},
+    transactions::{self, UnresolvedTransactions, read_only_config},
 };
 use crate::{
     config::{Config, PoolMode},
@@ -84,7 +90,7 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
         ));
     }
     let has_data = has_persistence && !pools.is_empty();
-    let import = ImportPlan::find(config, has_data, has_persistence)
+    let mut import = ImportPlan::find(config, has_data, has_persistence)
         .map_err(|error| StartError::Import(error.to_string()))?;
     let imports_file = import.as_ref().is_some_and(|plan| !plan.is_sync());
     if imports_file && are_replaced(&files, &dir.join(TARGET_FILE))? {
@@ -95,13 +101,21 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
         )));
     }
     let is_emptied = import.as_ref().is_some_and(|plan| plan.path().is_none());
-    let pools = if !has_data || imports_file || is_emptied {
+    let mut pools = if !has_data || imports_file || is_emptied {
         PoolUse::None
     } else if config.accept_damage || are_replaced(&files, &dir.join(POOLS_FILE))? {
         PoolUse::Restored
     } else {
         PoolUse::Current
     };
+    if pools == PoolUse::Current
+        && import.is_none()
+        && let Some(plan) = ImportPlan::for_placed_snapshot(config)
+        // After an error the pools may have data, and the file gets its warning.
+        && matches!(holds_no_data(dir, &files), Ok(true))
+    {
+        (import, pools) = (Some(plan), PoolUse::None);
+    }
     warnings.extend(ImportPlan::warnings(import.as_ref(), config, pools));
     // Without pools, the data of an earlier run is in its snapshot.
     let is_existing = has_data || !has_persistence && imports_file;
@@ -109,6 +123,36 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     let marker = dir.join(index_definitions::FLUSH_MARKER);
     let recovers_flush = has_data && import.is_none() && on_file(&marker, file_ops::exists)?;
     Ok(StartupPlan { import, pools, recovers_flush, feature_version, warnings })
+}
+
+/// Whether a cleanly stopped node has no key, function or index. No record could tell, because an
+/// earlier release may have run since. This reads the checkpoints, up to the first that has a key.
+fn holds_no_data(dir: &Path, files: &[PoolFile]) -> Result<bool, Box<dyn Error>> {
+    if functions::read(dir)?.is_some_and(|libraries| libraries.iter().next().is_some())
+        || index_definitions::read(dir)?.is_some_and(|catalog| !catalog.commands().is_empty())
+        || file_ops::exists(&dir.join(index_definitions::FLUSH_MARKER))?
+    {
+        return Ok(false);
+    }
+    let paths: Vec<PathBuf> = files.iter().map(|file| file.path().to_owned()).collect();
+    let mut unresolved = UnresolvedTransactions::scan(&paths)?;
+    for (number, path) in (0..).zip(&paths) {
+        let pool = PoolFile::open_read_only(path)?;
+        let checkpoint =
+            MappedCheckpoint::open(&pools::checkpoint_path(path), pool.superblock().pool_id)?;
+        let databases = checkpoint.as_ref().and_then(checkpoint_database_count);
+        let (Some(databases), 0) = (databases, stage::staged_bytes(&pool)?) else {
+            return Ok(false);
+        };
+        let config = ShardConfig { databases, ..read_only_config(&pool) };
+        let mut shard = Shard::with_pool(&config, pool, checkpoint.as_ref(), false)?;
+        unresolved.resolve(number, &mut shard);
+        transactions::load(&mut shard)?;
+        if shard.usage().keys > 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The file that names the node's data set.
@@ -122,6 +166,9 @@ pub(crate) fn open_data_set(
     plan: &StartupPlan,
 ) -> Result<DataSetState, StartError> {
     let (path, imported) = (data_set_path(config), plan.import.as_ref().and_then(ImportPlan::path));
+    // To a continuous backup, an import into emptied pools is like any other writes.
+    let is_continued = plan.import.as_ref().is_some_and(ImportPlan::is_optional);
+    let imported = imported.filter(|_| !is_continued);
     let is_stored = config.pool != PoolMode::None || !config.backup.url.is_empty();
     let read = |path: &Path| match on_file(path, DataSetRecord::read) {
         // This server keeps no such file. It may be that of another user.
@@ -139,7 +186,7 @@ pub(crate) fn open_data_set(
                 && modified(&path)? > modified(file)?;
             read_beside(file)?.filter(|_| !is_outdated)
         }
-        None if plan.pools == PoolUse::None => None,
+        None if plan.pools == PoolUse::None && !is_continued => None,
         _ if own.is_some() => own.clone(),
         // In 0.1.0 the file has no suffix, and the node of a cluster has none at all.
         _ => read_beside(&path)?

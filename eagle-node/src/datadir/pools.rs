@@ -258,6 +258,11 @@ impl PoolSet {
         }
     }
 
+    /// Makes replicas take a full sync, because the data changes outside the replication stream.
+    pub(crate) fn forget_replication_state(&mut self) {
+        (self.saved_backlog, self.last_locked_at) = (None, None);
+    }
+
     /// Whether there are no pools yet.
     pub(crate) fn is_empty(&self) -> bool {
         self.existing_pools.is_empty()

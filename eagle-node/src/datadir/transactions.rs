@@ -8,6 +8,8 @@ use std::path::PathBuf;
 
 use eagle_pmem::{PoolError, PoolFile, TransactionMark};
 use eagle_shard::{
+    ReplayError,
+    call::UnixMs,
     persistence::recovery,
     shard::{Shard, ShardConfig},
 };
@@ -21,6 +23,15 @@ pub(crate) fn read_only_config(pool: &PoolFile) -> ShardConfig {
     let spare_bytes = SPARE_EXTENTS * pool.superblock().extent_bytes as u64;
     let capacity_max = (pool.bytes() + spare_bytes).min(SHARD_BYTES_MAX);
     ShardConfig { capacity_max, ..ShardConfig::default() }
+}
+
+/// Loads such a pool, once its transactions are resolved.
+pub(crate) fn load(shard: &mut Shard) -> Result<(), ReplayError> {
+    const RECORDS_PER_LOAD_CALL: usize = 1 << 16;
+    while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
+        shard.continue_loading(UnixMs(0), RECORDS_PER_LOAD_CALL)?;
+    }
+    shard.continue_loading(UnixMs(0), 1)
 }
 
 /// The transactions in a node's pools that may not be durable on all of their shards.

@@ -21,6 +21,7 @@ use super::{
     aof,
     error::ImportError,
     known_files::KnownFiles,
+    placed_snapshot,
     rdb::{self, LoadOptions, LoadSummary},
     source::{ImportSource, PoolUse, exists, loadable_files, restored_aof, unloaded_warnings},
     sync_files::{REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data},
@@ -50,6 +51,8 @@ pub(crate) struct ImportPlan {
     is_sync: bool,
     /// The source of the earlier attempt, unless that was a sync.
     interrupted: Option<PathBuf>,
+    /// It fills existing, empty pools. The node starts even if it fails.
+    is_optional: bool,
 }
 
 /// The contents of the marker in a directory, if it exists.
@@ -147,7 +150,7 @@ impl ImportPlan {
         let is_retry = marker.is_some();
         let plan = |source, is_sync: bool| {
             let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
-            Self { source, is_retry, is_sync, interrupted, has_persistence }
+            Self { source, is_retry, is_sync, interrupted, has_persistence, is_optional: false }
         };
         if let Some(text) = &marker
             && let Some(source) = interrupted_sync(dir, text, has_data)?
@@ -183,6 +186,51 @@ impl ImportPlan {
             ImportSource::choose(config)?
         };
         Ok(source.map(|source| plan(source, false)))
+    }
+
+    /// The import of a snapshot that was put beside the pools. The caller checks that those are
+    /// empty.
+    pub(crate) fn for_placed_snapshot(config: &Config) -> Option<Self> {
+        Some(Self {
+            source: ImportSource::placed_snapshot(config)?,
+            is_retry: false,
+            has_persistence: true,
+            is_sync: false,
+            interrupted: None,
+            is_optional: true,
+        })
+    }
+
+    /// Whether it is such an import.
+    pub(crate) fn is_optional(&self) -> bool {
+        self.is_optional
+    }
+
+    /// The warning if such an import fails.
+    pub(crate) fn failure_warning(&self, error: &ImportError) -> String {
+        format!(
+            "'{}' is not loaded, and the pools stay empty: {error}",
+            self.source.path().display()
+        )
+    }
+
+    /// Empties the pools again after such a failure, and ends the loading.
+    pub(crate) fn roll_back(
+        listeners: &LoopbackListeners,
+        shared: &SharedState,
+    ) -> Result<(), ImportError> {
+        let (mut loader, config) = (ShardedLoader::open(listeners, false)?, shared.config().1);
+        let path = PathBuf::from(&config.dir);
+        // The file may count as loaded already.
+        KnownFiles::read(&config).replace(&[]).map_err(|error| ImportError::MarkerNotRemoved {
+            path: path.join(MARKER_FILE),
+            error,
+        })?;
+        loader.delete_all_data()?;
+        loader.wait_until_durable()?;
+        remove_import_marker(&path)?;
+        shared.loading.end_import(0, unix_ms());
+        Ok(())
     }
 
     /// A warning for each file that a start with this plan, or without one, does not load.
@@ -307,6 +355,9 @@ impl ImportPlan {
         refused.log_skipped();
         if refused.is_empty() {
             self.set_known_files(&config, self.source.files());
+            if !self.is_sync {
+                placed_snapshot::record_own_snapshot(&config);
+            }
         }
         if self.has_persistence {
             remove_import_marker(Path::new(&config.dir))?;

@@ -3,6 +3,8 @@
 //! warns about it, and no snapshot overwrites it.
 //!
 //! The record has one fingerprint per line. If it is lost, all files are unknown, which is safe.
+//! A line of JSON may follow, the *note* of [`super::placed_snapshot`]. Every release drops it
+//! before it installs a snapshot.
 
 use std::{
     fmt,
@@ -83,18 +85,41 @@ impl KnownFiles {
         files.iter().all(|file| is_empty_file(file) || self.contains(file))
     }
 
-    /// Durably makes these files the only known ones.
+    /// Durably makes these files the only known ones, and drops the note.
     pub(crate) fn replace(&mut self, files: &[PathBuf]) -> io::Result<()> {
         let found = files.iter().filter_map(|file| FileFingerprint::of(file).ok());
         let mut lines: Vec<String> = found.map(|found| format!("{found}\n")).collect();
         lines.dedup();
-        let text = lines.concat();
+        self.write(lines.concat())
+    }
+
+    /// Whether no file is known.
+    pub(super) fn is_empty(&self) -> bool {
+        self.text.as_ref().is_some_and(|text| text.lines().all(is_note))
+    }
+
+    pub(super) fn note(&self) -> Option<&str> {
+        self.text.as_ref()?.lines().find(|line| is_note(line))
+    }
+
+    pub(super) fn set_note(&mut self, note: &str) -> io::Result<()> {
+        let unreadable = || io::Error::other(format!("{} cannot be read", self.path.display()));
+        let lines = self.text.as_ref().ok_or_else(unreadable)?.lines();
+        let lines: Vec<&str> = lines.filter(|line| !is_note(line)).chain([note, ""]).collect();
+        self.write(lines.join("\n"))
+    }
+
+    fn write(&mut self, text: String) -> io::Result<()> {
         if Some(&text) != self.text.as_ref() {
             file_ops::retry(|| file_ops::replace(&self.path, text.as_bytes()))?;
             self.text = Some(text);
         }
         Ok(())
     }
+}
+
+fn is_note(line: &str) -> bool {
+    line.starts_with('{')
 }
 
 /// Whether a file has data and is no snapshot of EagleDB. Its server may be unable to read the

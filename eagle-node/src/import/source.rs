@@ -17,6 +17,7 @@ use super::{
     aof,
     error::ImportError,
     known_files::{FileFingerprint, KnownFiles, is_empty_file, try_is_foreign},
+    placed_snapshot::{self, SnapshotOrigin},
 };
 use crate::{
     config::{Config, PoolMode},
@@ -97,6 +98,20 @@ impl ImportSource {
             }
             (aof, snapshot) => Ok(aof.or(snapshot)),
         }
+    }
+
+    /// The `dump.rdb` that somebody has put beside the pools of a standalone primary since its
+    /// clean stop, unless the operator may have meant another file.
+    pub(super) fn placed_snapshot(config: &Config) -> Option<Self> {
+        let ([_, path], named) = (snapshot_paths(config), &config.import.snapshot);
+        let is_known = |aof: Self| KnownFiles::read(config).covers(aof.files());
+        let is_wanted = config.replica.primary.is_empty()
+            && !config.cluster.has_control_plane()
+            && placed_snapshot::origin(config) == SnapshotOrigin::PlacedAfterStop
+            && (named.is_empty() || Path::new(&config.dir).join(named) == path)
+            && (config.appendonly == Some(false)
+                || find_aof(config).is_ok_and(|aof| aof.is_none_or(is_known)));
+        is_wanted.then_some(Self::Snapshot(path))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -195,12 +210,11 @@ pub(super) fn unloaded_warnings(
             Err(error) => warnings.push(format!("{error}. It is not loaded")),
         }
     }
+    if pools == PoolUse::Current && placed_snapshot::origin(config) != SnapshotOrigin::Unchanged {
+        paths.push(dir.join(&config.dbfilename));
+    }
     let reason = match loaded {
-        _ if pools != PoolUse::None => {
-            "the data comes from the pools. To restore this file, start in an empty folder with \
-             --load-snapshot"
-                .to_owned()
-        }
+        _ if pools != PoolUse::None => "the data comes from the pools".to_owned(),
         Some(loaded) => format!("the data comes from '{}'", loaded.path().display()),
         None => {
             // Such as a backup that was put back under its dated name.
@@ -212,8 +226,15 @@ pub(super) fn unloaded_warnings(
     };
     paths.compact_sort();
     paths.dedup();
-    warnings
-        .extend(paths.iter().map(|path| format!("'{}' is not loaded: {reason}", path.display())));
+    for path in paths.iter().map(|path| path.display()) {
+        let mut warning = format!("'{path}' is not loaded: {reason}");
+        if pools != PoolUse::None {
+            warning += &format!(
+                ". To restore this file, run: eagle-node --dir EMPTY-FOLDER --load-snapshot '{path}'"
+            );
+        }
+        warnings.push(warning);
+    }
     warnings
 }
 

@@ -272,7 +272,6 @@ impl ServerNode {
         let mut cpus = CpuPlacement::of_this_process(&config);
         let mut pool_set = start::lock_pools(&config, &receiver)?;
         start::restore_role_and_data(&mut config, &receiver)?;
-        let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
         let io_backend = start::plan_resources(&mut config, pool_set.as_ref(), &mut cpus)?;
         let cores = config.shards;
         let listeners = start::listen(&config)?;
@@ -282,6 +281,7 @@ impl ServerNode {
         let now = clock.now();
         let StartupData { params: pool_params, pools, plan, state } =
             start::open_pools(&config, &mut pool_set, &cpus, now)?;
+        let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
         let host = (&supervisor, io_backend, &cpus);
         let shared = start::create_shared(config, pool_set.as_ref(), state, host, now)?;
         let recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;

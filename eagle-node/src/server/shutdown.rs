@@ -37,8 +37,9 @@ use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart};
 use crate::{
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
-    datadir::{contents, scrub_file::ScrubFileWriter, snapshot},
+    datadir::{contents, pools::PoolSet, scrub_file::ScrubFileWriter, snapshot},
     discovery::DiscoveryServer,
+    import::placed_snapshot,
     os::{
         allocator::HeapTrimmer,
         host::{self, memory_monitor::MemoryMonitor},
@@ -276,6 +277,7 @@ impl ServerNode {
             contents::record_final_snapshot(&self.handles.shared);
         }
         self.remove_unfinished_snapshot();
+        self.record_snapshot_state();
         self.handles.listeners.load().remove_unix_socket();
         if let Some(recorder) = &mut self.status_recorder {
             recorder.record_stop();
@@ -482,10 +484,25 @@ impl ServerNode {
         }
     }
 
+    /// The pools, if all cores have exited with their data in them.
+    fn synced_pools(&self) -> Option<&PoolSet> {
+        let is_synced = self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores;
+        self.pools.as_ref().filter(|_| is_synced)
+    }
+
+    /// Records for the next start how `dump.rdb` relates to the pools.
+    fn record_snapshot_state(&self) {
+        let (shared, config) = (&self.handles.shared, self.handles.shared.config().1);
+        if self.synced_pools().is_some_and(|pools| pools.dir().as_os_str() == config.dir.as_str())
+            && shared.snapshots.in_progress().is_none()
+        {
+            placed_snapshot::record_clean_stop(&config);
+        }
+    }
+
     /// Closes the pools, and saves the replication ID and offset, if all data is synced.
     fn save_replication_state(&self) {
-        let is_synced = self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores;
-        let Some(pools) = self.pools.as_ref().filter(|_| is_synced) else { return };
+        let Some(pools) = self.synced_pools() else { return };
         // First, because the other files record when the pools were modified.
         if let Err(error) = pools.record_clean_shutdown() {
             tracing::warn!("{error}");

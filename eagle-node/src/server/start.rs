@@ -42,7 +42,8 @@ use crate::{
     file_ops,
     import::{
         error::ImportError,
-        files::{ImportPlan, TARGET_FILE},
+        files::{ImportPlan, TARGET_FILE, unix_ms},
+        placed_snapshot,
         sync_files::remove_sync_snapshot,
     },
     log::pluralize,
@@ -77,7 +78,7 @@ use crate::{
         loading::LoadingProgress,
         replication::{data_set::DataSetState, replicas::ReplicaRegistry},
         shutdown::{RestartReason, ShutdownState},
-        status::missing_keys,
+        status::{events::EventKind, missing_keys},
         sync_positions::SyncPositions,
     },
 };
@@ -295,6 +296,9 @@ pub(super) fn open_pools(
     let numa_nodes: Vec<Option<usize>> =
         (0..cores).map(|core| cpus.numa_node_of_core(core)).collect();
     if let Some(pool_set) = pool_set {
+        if plan.import.as_ref().is_some_and(ImportPlan::is_optional) {
+            pool_set.forget_replication_state();
+        }
         let shard = core_config(CoreId(0), config, params, None).shard;
         pool_set.reshard_if_needed(
             &numa_nodes,
@@ -320,6 +324,7 @@ pub(super) fn open_pools(
         None => (0..cores).map(|_| None).collect(),
     };
     if let Some(first) = &pools[0] {
+        placed_snapshot::record_start(config).map_err(StartError::File)?;
         contents::record_pools(&dir.join(contents::POOLS_FILE), &first.file);
         if plan.import.as_ref().is_some_and(|import| !import.is_sync()) {
             contents::record_pools(&dir.join(TARGET_FILE), &first.file);
@@ -357,6 +362,14 @@ pub(super) fn run_import(
     }
     if result.is_ok() {
         startup::remove_imported_files(&config);
+    }
+    if let Some(error) =
+        result.as_ref().err().filter(|_| plan.is_optional() && !loopback.is_closed())
+    {
+        let warning = plan.failure_warning(error);
+        tracing::error!("{warning}");
+        shared.status.events.record(EventKind::Warning, unix_ms(), &warning);
+        return ImportPlan::roll_back(loopback, shared);
     }
     let is_kept = loopback.is_closed() || config.pool == PoolMode::None;
     if is_kept || !remove_sync_snapshot(Path::new(&config.dir)) {

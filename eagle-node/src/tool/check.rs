@@ -48,15 +48,12 @@ use crate::{
         contents::{StartupPlan, inspect},
         pools::{self, checkpoint_path, lock_shared},
         search_indexes::index_path,
-        transactions::{UnresolvedTransactions, read_only_config},
+        transactions::{UnresolvedTransactions, load, read_only_config},
     },
     file_ops,
     os::start_error::StartError,
     replication::replica::role_file::preview_role,
 };
-
-/// Records read between two progress checks.
-const RECORDS_PER_LOAD_CALL: usize = 1 << 16;
 
 #[derive(clap::Args)]
 pub(super) struct CheckArgs {
@@ -225,10 +222,15 @@ fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError
         verify_state_file(&state_file).map_err(|error| pools::file_error(&state_file, &error))?;
     }
     if let Some(import) = &import {
-        import.verify(config).map_err(|error| StartError::Pools(error.to_string()))?;
-        report.import = import.path().map(|path| path.display().to_string());
+        match import.verify(config) {
+            Ok(()) => report.import = import.path().map(|path| path.display().to_string()),
+            Err(error) if import.is_optional() => {
+                report.warnings.push(import.failure_warning(&error))
+            }
+            Err(error) => return Err(StartError::Pools(error.to_string())),
+        }
     }
-    if report.import.is_none() && (paths.is_empty() || import.is_some()) {
+    if report.import.is_none() && (paths.is_empty() || import.is_some_and(|it| !it.is_optional())) {
         return Err(StartError::Pools(format!(
             "'{}' has no pools with data, and no file that a start would load",
             dir.display()
@@ -312,13 +314,6 @@ fn contents(
         damage: damaged_ranges(report),
     };
     Ok((contents, error))
-}
-
-fn load(shard: &mut Shard) -> Result<(), ReplayError> {
-    while shard.load_progress().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
-        shard.continue_loading(UnixMs(0), RECORDS_PER_LOAD_CALL)?;
-    }
-    shard.continue_loading(UnixMs(0), 1)
 }
 
 fn check_search_indexes(pool: &Path, pool_id: u64) -> CheckpointState {

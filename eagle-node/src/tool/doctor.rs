@@ -186,6 +186,7 @@ fn run_checks(mut config: Config) -> Vec<DoctorFinding> {
     findings.push(machine::backlog(config.tcp_backlog, &read));
     if config.pool != PoolMode::None {
         findings.extend(storage::check_directories(config, &cpus, shards));
+        findings.extend(storage::check_data(config));
     }
     findings.extend(start::run_checks(config));
     findings

@@ -26,6 +26,7 @@ use crate::{
     file_ops::{self, directory_of, with_path},
     import::{
         known_files::{FileFingerprint, KnownFiles, is_foreign},
+        placed_snapshot::{self, SnapshotOrigin},
         source::{loadable_files, may_share_dir, snapshot_paths},
     },
     shared::snapshots::AofRewriteState,
@@ -34,6 +35,14 @@ use crate::{
 /// Makes a complete and synced file the newest snapshot.
 pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io::Result<()> {
     let ([newest, alias], mut known) = (snapshot_paths(config), KnownFiles::read(config));
+    // The operator may have put back a snapshot that this node has once written.
+    if known.contains(&alias) && placed_snapshot::origin(config) != SnapshotOrigin::Unchanged
+        && let Err(error) = preserve(&alias)
+        // A read-only `dir` keeps the file anyway.
+        && !file_ops::is_read_only(&error)
+    {
+        return Err(with_path(&error, "keep", &alias));
+    }
     preserve_unless_own(&newest, known.contains(&newest))
         .map_err(|error| with_path(&error, "keep", &newest))?;
     let is_alias_known = known.contains(&alias);
@@ -57,6 +66,7 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     }
     aof::update(&newest, config, aof);
     record(None);
+    placed_snapshot::record_own_snapshot(config);
     Ok(())
 }
 

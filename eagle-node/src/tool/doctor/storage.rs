@@ -15,9 +15,10 @@ use eagle_pmem::{PoolFile, PowerProtection, probe_dax, unsafe_shutdown_count};
 use super::DoctorFinding;
 use crate::{
     config::{Config, PoolMode},
-    datadir::{pool_dirs, pools, search_indexes, shutdown_counts::ShutdownCounts},
+    datadir::{contents, pool_dirs, pools, search_indexes, shutdown_counts::ShutdownCounts},
     file_ops,
     os::{cpus::CpuPlacement, device::BlockDevice, start_error::StartError},
+    replication::replica::role_file::preview_role,
     server::preflight::is_writable,
 };
 
@@ -65,6 +66,31 @@ pub(super) fn check_directories(
         DoctorFinding::advice(CHECK, found, "run `eagle-node check`, and `ndctl list -DH`")
     }));
     findings
+}
+
+/// What a start would say about the files beside existing pools.
+pub(super) fn check_data(config: &Config) -> Vec<DoctorFinding> {
+    const CHECK: &str = "data";
+    if !pools::find(config).is_ok_and(|pools| !pools.is_empty()) {
+        // A folder that cannot be read has its own finding.
+        return Vec::new();
+    }
+    let mut config = config.clone();
+    let plan = preview_role(&mut config)
+        .map_err(|error| StartError::Pools(error.to_string()))
+        .and_then(|()| contents::inspect(&config));
+    let plan = match plan {
+        Ok(plan) => plan,
+        // This is not conclusive, because a running server may be changing the files.
+        Err(error) => {
+            return vec![DoctorFinding::advice(CHECK, error.to_string(), "run `eagle-node check`")];
+        }
+    };
+    let imported = plan.import.as_ref().and_then(|import| import.path());
+    let import = imported
+        .map(|path| DoctorFinding::good(CHECK, format!("a start imports '{}'", path.display())));
+    let advise = |text| DoctorFinding::advice(CHECK, text, "restore that data, or move it away");
+    plan.warnings.into_iter().map(advise).chain(import).collect()
 }
 
 /// The bytes that the pools have or can get, if all their directories are on persistent memory.
