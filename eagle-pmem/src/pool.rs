@@ -320,7 +320,8 @@ impl PoolFile {
         self.bytes
     }
 
-    pub(crate) fn shared_file(&self) -> Arc<File> {
+    /// Its open file, without a new descriptor.
+    pub fn shared_file(&self) -> Arc<File> {
         Arc::clone(&self.file)
     }
 

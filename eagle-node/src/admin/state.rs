@@ -198,6 +198,9 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
             "{failed} cannot write to the disk. Check the disk, then restart the server"
         ));
     }
+    if view.shared.integrity.has_unlinked_pool() {
+        reasons.push("a pool was deleted or replaced. Reads work. See the log".to_owned());
+    }
     let full = matching_core_names(view, |metrics| {
         metrics.lacks_storage_space && !metrics.has_storage_failed
     });

@@ -1,5 +1,7 @@
 //! Server-wide commands: INFO, LOLWUT, SHUTDOWN and TIME.
 
+use std::sync::atomic::Ordering;
+
 use eagle_shard::{command::args::is_keyword, error::Error};
 
 use super::{info, lolwut};
@@ -69,7 +71,9 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if save && !force && core.engine.has_storage_failed() {
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
-    let wants_snapshot = save || !no_save && !core.config().save.is_empty();
+    core.shared.integrity.may_stop_unsaved.store(no_save || force, Ordering::Release);
+    let saves_by_default = !core.config().save.is_empty() || core.shared.needs_rescue_snapshot();
+    let wants_snapshot = save || !no_save && saves_by_default;
     if wants_snapshot && !(force && core.engine.has_storage_failed()) {
         // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));

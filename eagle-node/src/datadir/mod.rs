@@ -10,6 +10,7 @@ pub(crate) mod contents;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;
 pub(crate) mod pool_dirs;
+pub(crate) mod pool_names;
 pub(crate) mod pools;
 mod reshard;
 pub(crate) mod resume;

@@ -53,6 +53,7 @@ use eagle_shard::{
 use super::{
     backlog_file, checkpoint_file, contents,
     pool_dirs::{self, PoolDir},
+    pool_names::PoolName,
     reshard::{self, ReshardJob},
     resume,
     shutdown_counts::ShutdownCounts,
@@ -85,6 +86,8 @@ pub(crate) struct PoolSet {
     wants_dax: bool,
     /// The existing pools, sorted by shard number.
     existing_pools: Vec<(u16, PathBuf)>,
+    /// The pools that the cores have open.
+    pub(crate) names: Vec<PoolName>,
     /// The replication state saved by the last process.
     pub(crate) saved_backlog: Option<SavedBacklog>,
     /// The pools as they were before this process changed any, for comparison with
@@ -243,6 +246,7 @@ impl PoolSet {
             new_pool_dirs,
             wants_dax,
             existing_pools,
+            names: Vec::new(),
             saved_backlog,
             at_startup,
             shutdown_counts,

@@ -44,6 +44,7 @@ use crate::{
     config::Config,
     core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
     file_ops::{self, with_path},
+    import::known_files::KnownFiles,
     import::source::{incomplete_snapshot_path, loadable_files, redis_aof, snapshot_paths},
     origin::CoreId,
     os::temp_file,
@@ -350,7 +351,16 @@ impl SnapshotWriter {
         if !(is_full_sync && replicas.has_logged_refusal.load(Ordering::Relaxed)) {
             tracing::info!("Background saving started");
         }
-        let directory = create_snapshot_dir(config, is_full_sync)?;
+        let mut directory = Path::new(&config.dir).join(&config.snapshot_dir);
+        if self.shared.integrity.has_unlinked_pool() && self.shared.snapshots.is_writing_final() {
+            // The working directory may be gone too, or hold the snapshot of restored pools.
+            fs::create_dir_all(&directory)
+                .map_err(|error| with_path(&error, "create the directory", &directory))?;
+            KnownFiles::read(config).replace(&[])?;
+        } else {
+            directory = create_snapshot_dir(config, is_full_sync)?.to_owned();
+        }
+        let directory = directory.as_path();
         let snapshot_id = first.1.number;
         let mut all: Vec<Option<CoreParts>> = (0..self.cores).map(|_| None).collect();
         let mut next = Some(first);

@@ -50,6 +50,8 @@ impl ShardEngine {
         let RequestMeta { spec, source, scope, .. } = context.meta;
         if let Some(reason) = self.storage_refusal()
             && (spec.writes() || self.read_durable_position(context).is_some())
+            // Such a pool still works, and its last snapshot must have whole transactions.
+            && (reason != WriteRefusal::PoolUnlinked || spec.writes() && scope.may_wait())
         {
             return Admission::Refused(reason);
         }
@@ -177,7 +179,7 @@ impl ShardEngine {
     #[inline]
     pub(super) fn storage_refusal(&self) -> Option<WriteRefusal> {
         match (self.gate.has_failed(), self.storage.is_disk_full) {
-            (false, false) => None,
+            (false, false) => self.storage.has_unlinked_pool.then_some(WriteRefusal::PoolUnlinked),
             (true, _) if self.transactions.aborted.is_some() => Some(WriteRefusal::Aborted),
             (true, _) => Some(WriteRefusal::DiskError),
             (false, true) => Some(WriteRefusal::DiskFull),

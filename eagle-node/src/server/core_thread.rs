@@ -23,10 +23,12 @@ use crate::{
     config::TIERING_NEEDS_FILE,
     core::{Core, CoreConfig, rpc::message::PeerMessage},
     datadir::{
+        pool_names::PoolName,
         pools::{self, Pool},
         search_indexes,
     },
     engine::durability::commit_gate::CommitMode,
+    file_ops,
     os::{
         cpus::{self, CpuNumber, CpuPlacement},
         device::BlockDevice,
@@ -153,6 +155,7 @@ impl CoreThreadArgs {
         if core.engine.is_storage_settled()
             && !core.engine.has_storage_failed()
             && !core.engine.is_recovering()
+            && !is_unlinked(core.shard())
         {
             pools::write_checkpoint(core.shard());
             persisted_cores.fetch_add(1, Ordering::AcqRel);
@@ -160,6 +163,12 @@ impl CoreThreadArgs {
         }
         Ok(Box::new(core))
     }
+}
+
+fn is_unlinked(shard: &Shard) -> bool {
+    // A checkpoint that may not be the pool's does more harm than a missing one.
+    let name = shard.pool_file().map(PoolName::of);
+    name.is_some_and(|name| file_ops::retry(|| name.is_unlinked()).unwrap_or(true))
 }
 
 /// Marks a core's error if damage has caused it.

@@ -79,6 +79,7 @@ use crate::{
     datadir::{
         contents::StartupPlan,
         index_definitions,
+        pool_names::PoolName,
         pools::{NewPoolParams, Pool, PoolSet},
         resume, set_aside,
         snapshot::{self, SnapshotSender},
@@ -341,6 +342,9 @@ impl ServerNode {
     ) -> Result<(), StartError> {
         if let Some(admin) = &self.admin {
             admin.attach_node(StatsSource::new(&self.handles, self.waker.clone()));
+        }
+        if let Some(pool_set) = &mut self.pools {
+            pool_set.names = pools.iter().flatten().map(|pool| PoolName::of(&pool.file)).collect();
         }
         let started = StatusRecorder::start(self.handles.shared.clone(), self.admin.is_some());
         let failed = |error| StartError::System { operation: "start a thread", error };

@@ -37,9 +37,10 @@ use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart};
 use crate::{
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
-    datadir::{contents, pools::PoolSet, scrub_file::ScrubFileWriter, snapshot},
+    datadir::{contents, pool_names, pools::PoolSet, scrub_file::ScrubFileWriter, snapshot},
     discovery::DiscoveryServer,
-    import::placed_snapshot,
+    file_ops,
+    import::{known_files::KnownFiles, placed_snapshot},
     os::{
         allocator::HeapTrimmer,
         host::{self, memory_monitor::MemoryMonitor},
@@ -136,7 +137,8 @@ impl ServerNode {
                         "The last snapshot is being written. The server stops after it."
                     );
                 }
-                Ok(MainEvent::Signal) if self.schedule_final_snapshot(&progress) => {}
+                Ok(event)
+                    if self.wants_snapshot(&event) && self.schedule_final_snapshot(&progress) => {}
                 Ok(MainEvent::Signal) => self.start_shutdown(ShutdownMode::Orderly, &mut progress),
                 Ok(MainEvent::Shutdown(mode)) => self.start_shutdown(mode, &mut progress),
                 Ok(MainEvent::BackgroundJob(job)) => self.run_job(job),
@@ -307,6 +309,7 @@ impl ServerNode {
     fn refresh_status(&mut self, progress: &ShutdownProgress, is_saving: &mut bool) {
         host::refresh(&self.handles.shared);
         self.report_progress();
+        self.check_pool_names();
         let was_saving = std::mem::replace(is_saving, self.is_saving_final_snapshot(progress));
         if *is_saving {
             // The final snapshot may take any amount of time.
@@ -320,19 +323,42 @@ impl ServerNode {
         progress.deadline.is_none() && self.handles.shared.snapshots.is_shutting_down()
     }
 
-    /// Schedules a final snapshot if there are save points, as Redis does. The node shuts down
-    /// after it, or at once on a later SIGINT.
+    fn check_pool_names(&self) {
+        if self.pools.iter().any(|pools| pool_names::check(&pools.names, &self.handles.shared)) {
+            self.waker.wake_all();
+        }
+    }
+
+    /// Whether an event requests a shutdown that needs a final snapshot: for save points, as in
+    /// Redis, or for an unlinked pool. `SHUTDOWN` takes its own, as far as its core can know.
+    fn wants_snapshot(&self, event: &MainEvent) -> bool {
+        let shared = &self.handles.shared;
+        let needs_rescue = || {
+            self.check_pool_names();
+            shared.needs_rescue_snapshot()
+        };
+        match event {
+            MainEvent::Signal => needs_rescue() || !shared.config().1.save.is_empty(),
+            MainEvent::Shutdown(ShutdownMode::Orderly | ShutdownMode::Immediate) => {
+                needs_rescue() && !shared.integrity.may_stop_unsaved.load(Ordering::Acquire)
+            }
+            _ => false,
+        }
+    }
+
+    /// Schedules a final snapshot. The node shuts down after it, or at once on a later SIGINT.
     fn schedule_final_snapshot(&self, progress: &ShutdownProgress) -> bool {
         let is_wanted = progress.deadline.is_none()
             && !self.handles.shared.snapshots.is_shutting_down()
-            && !self.handles.shared.config().1.save.is_empty()
             && !self.handles.shared.loading.is_loading();
         if is_wanted {
             self.cancel_snapshot();
             tracing::warn!("Writing a last snapshot for the shutdown.");
             // Without pools, writes after the snapshot would be lost. `NODE_HOLDER` means that the
             // node itself holds the pause, not a client.
-            if self.handles.shared.config().1.pool == PoolMode::None {
+            if self.handles.shared.config().1.pool == PoolMode::None
+                || self.handles.shared.integrity.has_unlinked_pool()
+            {
                 self.handles.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
             }
             self.handles.shared.snapshots.schedule_final();
@@ -493,7 +519,15 @@ impl ServerNode {
     /// Records for the next start how `dump.rdb` relates to the pools.
     fn record_snapshot_state(&self) {
         let (shared, config) = (&self.handles.shared, self.handles.shared.config().1);
-        if self.synced_pools().is_some_and(|pools| pools.dir().as_os_str() == config.dir.as_str())
+        self.check_pool_names();
+        if shared.integrity.has_unlinked_pool() {
+            // Any pools that the next start finds lack the data of the snapshots.
+            if let Err(error) = file_ops::optional(KnownFiles::read(&config).replace(&[])) {
+                tracing::warn!("The record of written snapshots cannot be updated: {error}");
+            }
+        } else if self
+            .synced_pools()
+            .is_some_and(|pools| pools.dir().as_os_str() == config.dir.as_str())
             && shared.snapshots.in_progress().is_none()
         {
             placed_snapshot::record_clean_stop(&config);

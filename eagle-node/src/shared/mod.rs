@@ -242,6 +242,19 @@ pub struct HostInfo {
 const PROGRAM_BYTES_DIVISOR: u64 = 100;
 
 impl SharedState {
+    /// Whether a stop without a snapshot would lose the only copy of the data.
+    pub(crate) fn needs_rescue_snapshot(&self) -> bool {
+        let config = self.config().1;
+        let has_copy = self.cluster.view().is_some_and(|view| {
+            let group = view.topology.group_of(view.me);
+            group.is_none_or(|group| group.in_sync.iter().any(|node| *node != view.me))
+        });
+        self.integrity.has_unlinked_pool()
+            && config.replica.primary.is_empty()
+            && !has_copy
+            && !config.declines_persistence
+    }
+
     /// Adopts the index definitions that the cluster has agreed on, unless they are already
     /// current.
     pub fn adopt_index_definitions(&self) {

@@ -47,11 +47,13 @@ pub enum WriteRefusal {
     DiskError,
     /// An earlier transaction has outgrown the disk, and the server is about to restart.
     Aborted,
+    /// A pool was deleted or replaced, so the next start would not find the write.
+    PoolUnlinked,
 }
 
 impl WriteRefusal {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Memory,
         Self::Cgroup,
         Self::Ids,
@@ -62,6 +64,7 @@ impl WriteRefusal {
         Self::DiskFull,
         Self::DiskError,
         Self::Aborted,
+        Self::PoolUnlinked,
     ];
 
     /// The error line for clients.
@@ -94,6 +97,10 @@ impl WriteRefusal {
                 "MISCONF The disk has reported an error. Writes, and reads of data that was not \
                  saved, are refused until the server is restarted. See its log."
             }
+            Self::PoolUnlinked => {
+                "MISCONF A pool was deleted or replaced while the server was running. Writes are \
+                 refused. See its log."
+            }
             Self::Aborted => {
                 "MISCONF A transaction did not fit on the disk. The server restarts to drop it. \
                  Try again soon."
@@ -107,7 +114,9 @@ impl WriteRefusal {
     pub fn stops_script(self, grows_data: bool) -> bool {
         match self {
             Self::Memory | Self::Cgroup | Self::Ids | Self::Space => grows_data,
-            Self::SpaceForScripts | Self::SpaceForMarkers | Self::Damaged => true,
+            Self::SpaceForScripts | Self::SpaceForMarkers | Self::Damaged | Self::PoolUnlinked => {
+                true
+            }
             Self::DiskFull | Self::DiskError | Self::Aborted => false,
         }
     }

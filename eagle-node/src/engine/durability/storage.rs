@@ -102,6 +102,8 @@ pub(crate) struct StorageOperations {
     cannot_grow: bool,
     /// Whether the last write failed for lack of space.
     pub(crate) is_disk_full: bool,
+    /// Whether any pool of the node was unlinked, as of the last turn.
+    pub(crate) has_unlinked_pool: bool,
     stats: StorageStats,
 }
 
@@ -252,6 +254,7 @@ impl ShardEngine {
         if self.is_durable && !self.gate.has_failed() {
             self.update_stall_reserve(now);
             self.resize_file(now, actions);
+            self.storage.has_unlinked_pool = self.shared.integrity.has_unlinked_pool();
             self.poll_checkpoint(now, actions);
             self.poll_scrub(now, actions);
         }
@@ -751,7 +754,7 @@ impl ShardEngine {
         let is_awaited = !self.gate.can_commit()
             || storage.sync_wanted_to > self.gate.storage_watermarks().synced
             || self.shard.has_writers_awaiting_space();
-        if self.gate.has_failed() {
+        if self.gate.has_failed() || storage.has_unlinked_pool {
             Some(ServiceFault::DiskFailed)
         } else if storage.cannot_grow || storage.is_disk_full {
             Some(ServiceFault::DiskFull)

@@ -19,12 +19,22 @@ pub(crate) struct NodeIntegrity {
     pub(crate) has_failed_to_load: AtomicBool,
     /// A write or sync of a pool has failed.
     pub(crate) has_storage_failed: AtomicBool,
+    /// A pool's path no longer names the open file. Writes to it succeed, so this is not a failure
+    /// that a retry could clear.
+    pub(crate) is_pool_unlinked: AtomicBool,
+    /// The last `SHUTDOWN` had `NOSAVE` or `FORCE`, so it may lose the data of such a pool.
+    pub(crate) may_stop_unsaved: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
     pub(crate) backup_omits_keys: AtomicBool,
     pub(crate) missing_keys: MissingKeys,
 }
 
 impl NodeIntegrity {
+    #[inline]
+    pub(crate) fn has_unlinked_pool(&self) -> bool {
+        self.is_pool_unlinked.load(Ordering::Acquire)
+    }
+
     /// Records the change of a shard's state.
     #[cold]
     pub(crate) fn publish(&self, before: Option<ShardIntegrity>, now: ShardIntegrity) {
