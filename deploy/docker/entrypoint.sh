@@ -309,9 +309,10 @@ drop_root() {
   find "/proc/$$/fd" -lname 'pipe:*' -exec chmod a+rw {} + 2>/dev/null || true
 }
 
-if [[ ${0##*/} == "${script##*/}" ]]; then
+called_as=${0##*/}
+if [[ $called_as == "${script##*/}" ]]; then
   case ${1-} in
-    redis-server | valkey-server | eagle-node) shift ;;
+    redis-server | valkey-server | eagle-node) called_as=$1 && shift ;;
     redis-sentinel | valkey-sentinel) fail "this image has no Sentinel; use the image of Redis for it" ;;
     '' | backup | check | cluster | doctor | generate | snapshot | topology | upgrade) ;;
     *) if is_program "$1"; then exec "$@"; fi ;;
@@ -319,7 +320,8 @@ if [[ ${0##*/} == "${script##*/}" ]]; then
 fi
 case ${1-} in
   # These read no configuration.
-  backup | check | generate | snapshot | -h | --help | -v | --version) exec "$server" "$@" ;;
+  backup | check | generate | snapshot | -h | --help) exec "$server" "$@" ;;
+  -v | --version) exec -a "$called_as" "$server" "$@" ;;
   help | version) [[ -f $1 ]] || exec "$server" "$@" ;;
 esac
 

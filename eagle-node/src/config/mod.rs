@@ -44,9 +44,9 @@ pub use file::ConfigError;
 pub use grammar::NotifyFlags;
 pub use value::{
     AllowedClients, AnnounceSettings, BackupSettings, ClusterSettings, EndpointType,
-    EvictionPolicy, ImportSettings, IoBackendChoice, LogLevel, OomScoreAdj, OutputLimit,
-    OutputLimits, PipelineOrder, PoolMode, ReplicaSettings, SecretBytes, SupervisorMode, SyncMode,
-    TlsSettings,
+    EvictionPolicy, ImportSettings, IoBackendChoice, LaunchSettings, LogLevel, OomScoreAdj,
+    OutputLimit, OutputLimits, PipelineOrder, PoolMode, ReplicaSettings, SecretBytes,
+    SupervisorMode, SyncMode, TlsSettings,
 };
 
 use eagle_shard::{
@@ -178,6 +178,8 @@ pub struct Config {
     pub crash_log_enabled: bool,
     /// The process supervisor.
     pub supervised: SupervisorMode,
+    /// `daemonize`, `pidfile` and `unixsocketgroup`.
+    pub launch: LaunchSettings,
     /// Maximum size of a string or of one argument, in bytes.
     pub proto_max_bulk_len: u64,
     /// Maximum number of arguments of a request.
@@ -631,6 +633,7 @@ fn blank_config() -> Config {
         log_json: false,
         crash_log_enabled: false,
         supervised: SupervisorMode::No,
+        launch: LaunchSettings::default(),
         proto_max_bulk_len: 0,
         proto_max_multibulk_len: 0,
         hash_max_listpack_entries: 0,

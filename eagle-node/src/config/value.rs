@@ -95,6 +95,17 @@ impl BackupSettings {
     }
 }
 
+/// The directives for the scripts that start a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LaunchSettings {
+    /// Whether to run in the background.
+    pub daemonize: bool,
+    /// The file for the process ID, or empty.
+    pub pid_file: String,
+    /// The group of the Unix socket, or empty.
+    pub socket_group: String,
+}
+
 /// The data to import into an empty directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSettings {

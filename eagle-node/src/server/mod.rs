@@ -10,6 +10,7 @@
 //! | [`preflight`] | checks of the kernel and of resource limits |
 //! | `resource_plan` | the I/O backend and the number of shards that fit those limits |
 //! | `start` | the directory, listeners, pools and shared state, before the cores start |
+//! | `launch` | `daemonize`, `pidfile` and `unixsocketgroup` |
 //! | `core_thread` | a core's pinned thread, which runs the event loop of `crate::runtime` |
 //! | `jobs`, `job_error` | background jobs that the cores submit, and their errors |
 //! | `offload_pool` | the threads that run offloaded commands |
@@ -30,6 +31,7 @@ mod core_thread;
 mod http;
 mod job_error;
 pub(crate) mod jobs;
+pub(crate) mod launch;
 mod offload_pool;
 pub mod preflight;
 mod progress_bar;
@@ -434,6 +436,7 @@ impl ServerNode {
             tracing::info!("Ready to accept connections {address}");
         }
         self.supervisor.notify_ready();
+        launch::detach();
     }
 
     /// Starts the thread that completes the data after the pools are loaded.
@@ -457,6 +460,7 @@ impl ServerNode {
 
     /// Reports progress while loading.
     fn report_progress(&mut self) {
+        launch::detach_if_overdue();
         let bytes = self.handles.shared.loading.bytes();
         if self.progress.show(self.handles.shared.loading.is_loading(), bytes) {
             return;
@@ -573,6 +577,12 @@ fn log_pools(config: &Config) {
             pluralize(config.shards, "shard"),
             config.sync().name()
         ),
+    }
+    if config.declines_persistence && config.pool != PoolMode::None {
+        tracing::warn!(
+            "Despite 'save \"\"' and 'appendonly no', all data is written to the pools. To keep it \
+             off the disk, set 'pool none'"
+        );
     }
 }
 

@@ -116,6 +116,8 @@ fn restart(state: &RestartState, config: &Config) -> StartError {
     let error = match write_state(state, config) {
         Ok(input) => {
             log::flush_at_exit();
+            // The new program would not know that a launcher is waiting.
+            super::launch::detach();
             process::exec_again(VARIABLE, input)
         }
         Err(error) => error,

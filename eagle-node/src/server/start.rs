@@ -15,7 +15,7 @@ use std::{
 use eagle_pmem::SlotMap;
 
 use super::{
-    MainEvent, core_config, extent_bytes, import_error, log_pools, preflight,
+    MainEvent, core_config, extent_bytes, import_error, launch, log_pools, preflight,
     resource_plan::{DefaultShards, ResourcePlan, WantedShards},
     restart,
 };
@@ -248,7 +248,10 @@ fn fit_pools_into_address_space(config: &mut Config) {
 /// Starts listening for clients.
 pub(super) fn listen(config: &Config) -> Result<ListenerSet, StartError> {
     LoadedTls::load(config).map_err(StartError::Tls)?.install();
-    ListenerSet::new(&ListenConfig::from(config), config.shards)
+    let listeners = ListenerSet::new(&ListenConfig::from(config), config.shards)?;
+    launch::set_socket_group(config);
+    launch::write_pid_file(config);
+    Ok(listeners)
 }
 
 /// A node's data, before its cores load it.

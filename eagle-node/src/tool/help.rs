@@ -1,5 +1,7 @@
 //! The version and the help of the server, from the clap tree and the table of directives.
 
+use std::path::Path;
+
 use clap::CommandFactory;
 
 use super::{ToolCommand, subcommand_names};
@@ -9,8 +11,14 @@ use crate::config::{
 };
 
 /// The version line, in the format that tools expect from `redis-server --version`.
+/// Launchers that call the program by that name compare the first number with Redis' releases.
 pub(super) fn version() -> String {
-    format!("EagleDB server v={} (as Redis {})\n", crate::VERSION, crate::REDIS_VERSION)
+    let (own, redis) = (crate::VERSION, crate::REDIS_VERSION);
+    if std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with("redis-server")) {
+        format!("Redis server v={redis} (EagleDB {own})\n")
+    } else {
+        format!("EagleDB server v={own} (as Redis {redis})\n")
+    }
 }
 
 /// The width of the help, in columns.

@@ -5,10 +5,14 @@ use std::fmt::Display;
 
 use super::{ToolError, ToolResult, arguments::DirectiveArgs, subcommand_names};
 use crate::{
-    config::{StartupConfig, args::redact_secrets, hints},
+    config::{StartupConfig, args::redact_secrets, file::SettingSource, hints},
     log,
     os::process,
-    server::{self, restart},
+    server::{
+        self,
+        launch::{self, DaemonRole},
+        restart,
+    },
 };
 
 pub(super) fn run(directives: &DirectiveArgs) -> ToolResult {
@@ -27,6 +31,15 @@ pub(super) fn run(directives: &DirectiveArgs) -> ToolResult {
             None => error.to_string(),
         })
     };
+    if config.launch.daemonize {
+        let is_flag = matches!(sources.get("daemonize"), Some(SettingSource::Flag));
+        match launch::daemonize(&config, is_flag).map_err(|it| explain(Some("daemonize"), &it))? {
+            DaemonRole::Launcher(code) => return Ok((String::new(), code)),
+            DaemonRole::Foreground(reason) => startup_messages
+                .push(format!("'daemonize': the server stays in the foreground, because {reason}")),
+            DaemonRole::Server => {}
+        }
+    }
     // This must happen before the log thread is spawned.
     server::block_shutdown_signals();
     server::preflight::check_first_thread().map_err(ToolError::refused)?;
@@ -41,6 +54,7 @@ pub(super) fn run(directives: &DirectiveArgs) -> ToolResult {
         // Also write it to the log file, where an operator may look.
         tracing::error!("{}", error.message);
     }
+    launch::remove_pid_file();
     log::flush_at_exit();
     result.map(|()| (String::new(), 0))
 }

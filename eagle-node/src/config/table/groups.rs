@@ -45,7 +45,7 @@ pub const GROUPS: &[DirectiveGroup] = &[
         "cluster-* availability-zone deployment-name shard-ports"),
     group("Logs and monitoring", "monitoring.md",
         "admin-* log* crash-* latency-* slowlog-* commandlog-*"),
-    group("Service", "install.md", "supervised shutdown-*"),
+    group("Service", "install.md", "supervised daemonize pidfile shutdown-*"),
     group("Scripts", "scripts.md", "script-* busy-reply-threshold"),
     group("Search", "search-queries.md", "search-*"),
     group(DATA_TYPES, "differences.md", "hash-* set-* zset-* list-* stream-* hll-*"),

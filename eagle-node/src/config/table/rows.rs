@@ -98,6 +98,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "permissions of the Unix socket, 0 to keep them")
         .long("The permissions of the Unix socket, such as 770. 0 keeps those with which the \
                system creates it."),
+    fixed("unixsocketgroup", ValueFormat::Text, "", ConfigField::Text(field!(launch.socket_group)),
+        "group of the Unix socket")
+        .long("The name or number of the group that owns the Unix socket. If it cannot be set, \
+               the server warns."),
     live("dir", ValueFormat::Text, ".", ConfigField::Text(field!(dir)),
         "folder of the data").protected().needs_runtime()
         .long("The working directory. Pools, snapshots and relative paths of other directives are \
@@ -288,6 +292,14 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(field!(crash_log_enabled)), "log a report if the server crashes")
         .long("Log the cause and the stack if the server crashes, at any 'loglevel'. The report \
                has no keys or values."),
+    fixed("daemonize", ValueFormat::Flag, "no", ConfigField::Flag(field!(launch.daemonize)),
+        "as a flag: run in the background")
+        .long("Whether the server runs in the background. It does so only for the flag \
+               --daemonize yes, and never as process 1 or under a supervisor."),
+    fixed("pidfile", ValueFormat::Text, "", ConfigField::Text(field!(launch.pid_file)),
+        "file for the process ID")
+        .long("A file that holds the process ID while the server runs. If it cannot be written, \
+               or names another running server, the server warns."),
     fixed("supervised", ValueFormat::Choice(SupervisorMode::NAMES), "no", ConfigField::Supervision,
         "service manager that is notified when the server is ready")
         .long("The service manager that is notified when the server is ready, alive and stopping: \
