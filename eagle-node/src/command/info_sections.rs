@@ -275,7 +275,11 @@ fn persistence(node: &InfoContext<'_>, text: &mut String) {
     write_field(
         text,
         "aof_last_write_status",
-        if metrics.has_storage_failed { "err" } else { "ok" },
+        if metrics.has_storage_failed || node.shared.integrity.has_unlinked_pool() {
+            "err"
+        } else {
+            "ok"
+        },
     );
     write_zeros(
         text,

@@ -106,6 +106,7 @@ impl ShardEngine {
             return;
         }
         match self.checkpointer.stage {
+            CheckpointStage::Idle if self.storage.has_unlinked_pool => {}
             CheckpointStage::Idle => {
                 if self.is_checkpoint_due(now) {
                     self.shard.request_checkpoint();
@@ -153,6 +154,7 @@ impl ShardEngine {
         let (state, shard) = (&mut self.checkpointer, &mut self.shard);
         let progress = match state.has_indexes {
             _ if self.draining || state.stage == CheckpointStage::Failed => None,
+            _ if self.storage.has_unlinked_pool => None,
             true => shard.index_save_progress().filter(|_| !self.storage.lacks_disk_space()),
             false => shard.checkpoint_position().map(|cut| {
                 (shard.checkpoint_bytes_waiting(), shard.is_checkpoint_complete().then_some(cut))
