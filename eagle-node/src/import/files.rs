@@ -345,10 +345,17 @@ impl ImportPlan {
             }
         }
         let path = self.source.path().display();
-        let (commands, loaded) = self.load(&config, &shared.loading, Some(&mut loader))?;
-        if self.has_persistence {
-            loader.wait_until_durable()?;
+        let result = self.load(&config, &shared.loading, Some(&mut loader)).and_then(|loaded| {
+            if self.has_persistence {
+                loader.wait_until_durable()?;
+            }
+            Ok(loaded)
+        });
+        if result.is_err() && self.is_optional {
+            // No key may arrive after the rollback.
+            loader.close();
         }
+        let (commands, loaded) = result?;
         loaded.list_missing_keys(&mut loader, shared)?;
         let mut refused = loaded.refused;
         refused.add_counts(loader.skipped_counts());
