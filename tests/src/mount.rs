@@ -1,8 +1,18 @@
-//! Small file systems for disk-full tests.
+//! Small file systems for disk-full tests, and one that lacks optional operations.
 
-use std::{path::Path, process::Command};
+use std::{path::Path, process::Command, sync::LazyLock};
 
 use tempfile::TempDir;
+
+use crate::clock::build_library;
+
+/// The variables with which a process preloads `limited_file_system.c`.
+#[must_use]
+pub fn limited_file_system() -> [(&'static str, &'static str); 2] {
+    static LIBRARY: LazyLock<(String, String)> =
+        LazyLock::new(|| build_library("limited_file_system"));
+    [("LD_LIBRARY_PATH", &LIBRARY.0), ("LD_PRELOAD", &LIBRARY.1)]
+}
 
 /// A temporary tmpfs mount.
 #[derive(Debug)]

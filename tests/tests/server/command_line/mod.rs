@@ -1,6 +1,7 @@
 //! The command line: its forms, exit codes and output streams, and which server a tool reaches.
 
 mod forms;
+mod launchers;
 mod targets;
 
 use std::{

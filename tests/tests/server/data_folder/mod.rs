@@ -3,6 +3,8 @@
 
 mod newer_servers;
 mod other_servers;
+mod random;
+mod restores;
 mod table;
 
 use std::{
@@ -19,6 +21,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{
     clock::TestClock,
     cluster::text,
+    mount::limited_file_system,
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
@@ -56,9 +59,21 @@ fn check(dir: &Path, options: &[&str]) -> (i32, String) {
 }
 
 fn copy_files(from: &Path, patterns: &str, to: &Path) {
-    let script = format!("cp --archive --sparse=always {patterns} \"$0\"");
-    let status = Command::new("sh").args(["-c", &script]).arg(to).current_dir(from).status();
-    assert!(status.expect("sh runs").success(), "{patterns}");
+    shell(from, &format!("cp --archive --sparse=always {patterns} \"$0\""), to);
+}
+
+/// Runs a script in a folder, with another path as `$0`.
+fn shell(dir: &Path, script: &str, other: &Path) {
+    let status = Command::new("sh").args(["-ec", script]).arg(other).current_dir(dir).status();
+    assert!(status.expect("sh runs").success(), "{script}");
+}
+
+fn load_function(server: &ServerProcess, name: &str) {
+    let code = format!("#!lua name={name}\nredis.register_function('{name}', function() end)");
+    assert_eq!(
+        text(&RawClient::connect(server.address()).call(&["FUNCTION", "LOAD", &code])),
+        name
+    );
 }
 
 /// The contents of the files whose names contain this text.
@@ -306,10 +321,38 @@ fn files_that_a_mistaken_start_would_replace_are_kept() {
     let server = start(&folder, &["--pool-dirs", pools.path().to_str().expect("text")]);
     assert_eq!(call(&server, "SAVE"), "OK");
     assert_eq!(files_in(&snapshots, "-unloaded-"), [b"backup"]);
-    let library = "#!lua name=lib\nredis.register_function('one', function() return 1 end)";
-    RawClient::connect(server.address()).call(&["FUNCTION", "LOAD", library]);
+    load_function(&server, "one");
     stop(server);
     let functions = files_in(folder.path(), "eagle.functions");
     stop(start(&folder, &["--pool-dirs", mount_point.path().to_str().expect("text")]));
     assert!(files_in(folder.path(), "-unloaded-").contains(&functions[0]));
+}
+
+#[test]
+fn a_file_system_may_lack_all_optional_operations() {
+    // The data survives a stop and a crash, and the doctor names each restriction.
+    let (folder, variables) = (new_folder(), limited_file_system());
+    let options =
+        ["--shards", "2", "--pool", "file", "--io-backend", "epoll", "--snapshot-keep", "2"];
+    for round in ["1", "2", "3"] {
+        let server =
+            ServerProcess::start_at(&eagledb_path(), &folder, free_port(), &variables, &options)
+                .expect("it starts");
+        load_function(&server, &format!("function{round}"));
+        assert_eq!(call(&server, "SETRANGE long 5000000 x"), "5000001");
+        assert_eq!([call(&server, "SAVE"), call(&server, "INCR starts")], ["OK", round]);
+        assert!(folder.path().join("dump.rdb").exists());
+        if round == "1" {
+            stop(server);
+        }
+    }
+    let mut doctor = Command::new(eagledb_path());
+    doctor.args(["doctor", "--bind", "127.0.0.1", "--port", &free_port().to_string()]);
+    doctor.args(options).envs(variables).current_dir(folder.path());
+    let report = doctor.output().expect("it runs").stdout;
+    for text in
+        ["cannot sync folders", "no shared mappings", "no chmod", "no hard links", "can serve"]
+    {
+        assert!(contains(&report, text), "{}", String::from_utf8_lossy(&report));
+    }
 }

@@ -1,0 +1,148 @@
+//! The restores that `random` does not draw, and pools that vanish under a running server.
+
+use std::{fs, sync::Arc};
+
+use eagle_tests::{
+    cluster::text,
+    ports::free_port,
+    process::{ServerProcess, run_eagledb},
+    raw_client::RawClient,
+    wait::{TIMEOUT, wait_until},
+};
+use tempfile::TempDir;
+
+use super::{
+    call, check, contains, copy_files, files_in, load_function, new_folder, shell, start, stop,
+    table::snapshot,
+};
+
+const PUT_BACK: &str = "cp -p dump.rdb upload; mv upload dump.rdb";
+
+fn run_in(folder: &TempDir, script: &str) {
+    shell(folder.path(), script, folder.path());
+}
+
+/// A server that was flushed after a snapshot of 1,000 keys.
+fn flushed_server() -> (Arc<TempDir>, ServerProcess) {
+    let server = start(&new_folder(), &["--enable-debug-command", "yes"]);
+    for line in ["DEBUG POPULATE 1000", "SAVE", "FLUSHALL"] {
+        assert_eq!(call(&server, line), "OK");
+    }
+    (server.dir_handle(), server)
+}
+
+#[test]
+fn a_snapshot_that_is_not_imported_is_named_and_kept() {
+    // The pools have no keys in any of these cases.
+    for case in ["function", "index", "replica", "before the stop", "in place", "damaged"] {
+        let ((folder, server), port) = (flushed_server(), free_port().to_string());
+        match case {
+            "function" => load_function(&server, "one"),
+            "index" => assert_eq!(call(&server, "FT.CREATE index SCHEMA name TEXT"), "OK"),
+            "replica" => assert_eq!(call(&server, &format!("REPLICAOF 127.0.0.1 {port}")), "OK"),
+            "before the stop" => run_in(&folder, PUT_BACK),
+            _ => {}
+        }
+        stop(server);
+        match case {
+            "before the stop" => {}
+            "in place" => run_in(&folder, "cp -p dump.rdb upload; cp -p upload dump.rdb"),
+            "damaged" => run_in(&folder, "head -c -2000 dump.rdb >upload; mv upload dump.rdb"),
+            _ => run_in(&folder, PUT_BACK),
+        }
+        let (dir, path) = (folder.path().to_str().expect("text"), folder.path().join("dump.rdb"));
+        let warning = format!("'{}' is not loaded", path.display());
+        let (code, report) = check(folder.path(), &[]);
+        assert!(code == 0 && report.contains(&warning), "{case}: {report}");
+        let (file, server) = (fs::read(&path).expect("a snapshot"), start(&folder, &[]));
+        assert_eq!(call(&server, "DBSIZE"), "0", "{case}");
+        assert!(server.wait_for_log(&warning), "{case}");
+        let (_, report) =
+            run_eagledb(&["doctor", "--bind", "127.0.0.1", "--port", &port, "--dir", dir]);
+        assert!(report.contains(&format!("--load-snapshot '{}'", path.display())), "{report}");
+        assert_eq!([call(&server, "SAVE"), call(&server, "SAVE")], ["OK"; 2]);
+        assert!(files_in(folder.path(), "-unloaded-") == [file], "{case}");
+    }
+}
+
+#[test]
+fn an_imported_snapshot_reaches_the_replicas() {
+    // They must not resume where the stop has left them.
+    let (folder, server) = flushed_server();
+    let replica = start(&new_folder(), &["--replicaof", "127.0.0.1", &server.port().to_string()]);
+    wait_until("the link is up", || call(&replica, "INFO replication").contains("status:up"));
+    stop(server);
+    fs::write(folder.path().join("dump.rdb"), snapshot("backup")).expect("a file");
+    let server = start(&folder, &[]);
+    call(&replica, &format!("REPLICAOF 127.0.0.1 {}", server.port()));
+    wait_until("the replica has the key", || call(&replica, "EXISTS source") == "1");
+}
+
+#[test]
+fn an_archive_without_checkpoints_restores_over_a_later_state() {
+    // Releases up to 0.3 have no file of that name until their first checkpoint.
+    let (folder, archive) = (new_folder(), new_folder());
+    assert_eq!(call(&start(&folder, &[]), "SET key old"), "OK");
+    let has_birth_times = fs::metadata(folder.path()).is_ok_and(|it| it.created().is_ok());
+    copy_files(folder.path(), if has_birth_times { "*.pool" } else { "shard-*" }, archive.path());
+    shell(folder.path(), r#"find . -name '*.stage' -exec cp {} "$0" ';'"#, archive.path());
+    let server = start(&folder, &[]);
+    assert_eq!(call(&server, "SET key new"), "OK");
+    stop(server);
+    // The clock of the file system advances in steps.
+    shell(folder.path(), r#"sleep 0.02; tar -cC "$0" . | tar -x"#, archive.path());
+    assert_eq!(call(&start(&folder, &[]), "GET key"), "old");
+}
+
+#[test]
+fn writes_are_refused_while_a_pool_is_unlinked() {
+    // Reads work, and writes resume when it is back. SHUTDOWN saves even without the folder.
+    let (folder, mut server) = flushed_server();
+    assert_eq!(call(&server, "MSET a 1 b 1 c 1 d 1"), "OK");
+    run_in(&folder, "mv shard-01.pool away");
+    let is_refused = |line: &str| call(&server, line).starts_with("MISCONF A pool was deleted");
+    wait_until("writes fail", || {
+        ["a", "b", "c", "d"].iter().all(|key| is_refused(&format!("SET {key} 1")))
+    });
+    for line in [
+        "MSET a 2 b 2 c 2 d 2",
+        "DEL a b c d",
+        "RENAME a c",
+        "FLUSHALL",
+        "EVAL redis.call('DEL','a') 0",
+        "EVAL redis.call('DEL','a') 1 a",
+        "EVAL redis.call('DEL','c') 1 c",
+    ] {
+        assert!(is_refused(line), "{line}");
+    }
+    let mut client = RawClient::connect(server.address());
+    for command in [&["DEL", "a"][..], &["DEL", "c"], &["DEL", "a", "b", "c", "d"]] {
+        assert_eq!(text(&client.call(&["MULTI"])), "OK");
+        client.call(command);
+        client.call(&["EXEC"]);
+    }
+    assert_eq!([call(&server, "EXISTS a b c d"), call(&server, "GET a")], ["4", "1"]);
+    run_in(&folder, "mv away shard-01.pool");
+    wait_until("writes resume", || call(&server, "SET a 3") == "OK");
+    fs::remove_dir_all(folder.path()).expect("a folder");
+    client.send(&[b"SHUTDOWN"]);
+    assert!(server.wait(TIMEOUT).expect("it ends").success());
+    assert_eq!(call(&start(&folder, &[]), "GET a"), "3");
+}
+
+#[test]
+fn a_restore_under_a_running_server_loses_neither_state() {
+    // The stop must not write its checkpoints beside the restored pools.
+    let (folder, archive) = (new_folder(), new_folder());
+    let server = start(&folder, &[]);
+    assert_eq!(call(&server, "SET key monday"), "OK");
+    stop(server);
+    copy_files(folder.path(), "shard-* eagle.*", archive.path());
+    let server = start(&folder, &[]);
+    assert_eq!(call(&server, "SET key friday"), "OK");
+    shell(folder.path(), r#"tar -cC "$0" . | tar -x"#, archive.path());
+    stop(server);
+    let server = start(&folder, &[]);
+    assert_eq!([call(&server, "GET key"), call(&server, "SAVE")], ["monday", "OK"]);
+    assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
+}
