@@ -71,8 +71,8 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if save && !force && core.engine.has_storage_failed() {
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
-    core.shared.integrity.may_stop_unsaved.store(no_save || force, Ordering::Release);
-    let saves_by_default = !core.config().save.is_empty() || core.shared.needs_rescue_snapshot();
+    core.shared().integrity.may_stop_unsaved.store(no_save || force, Ordering::Release);
+    let saves_by_default = !core.config().save.is_empty() || core.shared().needs_rescue_snapshot();
     let wants_snapshot = save || !no_save && saves_by_default;
     if wants_snapshot && !(force && core.engine.has_storage_failed()) {
         // All shards take a snapshot, and then the node shuts down.
