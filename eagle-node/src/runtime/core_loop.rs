@@ -292,7 +292,9 @@ impl CoreLoop {
                 if !mem::replace(&mut prepared, true) {
                     self.core.engine.prepare_shutdown();
                 }
-                if self.core.engine.is_storage_settled() {
+                // A read may still be in flight, such as one of the verification after a start.
+                let is_idle = self.storage.iter().all(|storage| storage.cold_reader.is_idle());
+                if is_idle && self.core.engine.is_storage_settled() {
                     break;
                 }
             }

@@ -184,7 +184,7 @@ impl ColdReader {
     }
 
     /// Whether nothing is in flight.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.in_flight == 0
     }
 }
