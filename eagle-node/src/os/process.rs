@@ -1,5 +1,7 @@
 //! The command line of this process: hides its secrets from `ps`, and runs it again.
 
+pub(crate) mod daemon;
+
 use std::{
     env,
     ffi::OsString,

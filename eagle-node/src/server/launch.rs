@@ -12,23 +12,22 @@
 
 use std::{
     env,
-    ffi::CString,
     fs::{self, File},
     io::{self, PipeWriter, Read as _, Write as _},
-    mem::MaybeUninit,
-    os::{fd::AsRawFd as _, unix::process::parent_id},
+    os::unix::process::parent_id,
     path::{Path, PathBuf},
-    process, ptr,
+    process,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, WaitOptions, setsid, waitpid};
+use rustix::process::{WaitOptions, waitpid};
 
 use super::restart;
 use crate::{
     config::{Config, SupervisorMode, file_modes},
     file_ops,
+    os::process::daemon,
 };
 
 /// The programs that take the exit of their child for the end of the service or container.
@@ -78,21 +77,17 @@ pub(crate) fn daemonize(config: &Config, is_flag: bool) -> io::Result<DaemonRole
     }
     let null_device = File::options().read(true).write(true).open("/dev/null")?;
     let (mut reader, pipe) = io::pipe()?;
-    // SAFETY: the process has one thread, so the child may continue as usual.
-    let child = match unsafe { libc::fork() } {
-        -1 => return Err(io::Error::last_os_error()),
-        0 => {
-            let launcher = WaitingLauncher { pipe, null_device, since: Instant::now() };
-            *LAUNCHER.lock().unwrap_or_else(PoisonError::into_inner) = Some(launcher);
-            return Ok(DaemonRole::Server);
-        }
-        child => Pid::from_raw(child),
+    let Some(child) = daemon::fork()? else {
+        let launcher = WaitingLauncher { pipe, null_device, since: Instant::now() };
+        *LAUNCHER.lock().unwrap_or_else(PoisonError::into_inner) = Some(launcher);
+        return Ok(DaemonRole::Server);
     };
     drop(pipe);
     if reader.read_exact(&mut [0]).is_ok() {
         return Ok(DaemonRole::Launcher(0));
     }
-    let code = waitpid(child, WaitOptions::empty())?.and_then(|(_, status)| status.exit_status());
+    let code =
+        waitpid(Some(child), WaitOptions::empty())?.and_then(|(_, status)| status.exit_status());
     // Even a clean exit means that no server is running.
     Ok(DaemonRole::Launcher(code.map_or(1, |code| (code as u8).max(1))))
 }
@@ -119,12 +114,7 @@ pub(super) fn detach_if_overdue() {
 fn detach_after(wait: Duration) {
     let mut waiting = LAUNCHER.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(mut launcher) = waiting.take_if(|it| it.since.elapsed() >= wait) else { return };
-    // It only fails for the leader of a process group, which a forked child is not.
-    let _ = setsid();
-    for stream in [libc::STDIN_FILENO, libc::STDOUT_FILENO, libc::STDERR_FILENO] {
-        // SAFETY: both descriptors are open, and stay open.
-        unsafe { libc::dup2(launcher.null_device.as_raw_fd(), stream) };
-    }
+    daemon::leave_terminal(&launcher.null_device);
     // The launched process may have been killed.
     let _ = launcher.pipe.write_all(&[0]);
 }
@@ -190,25 +180,8 @@ pub(super) fn set_socket_group(config: &Config) {
     if !socket.is_empty()
         && !group.is_empty()
         && let Err(error) =
-            group_id(group).and_then(|id| std::os::unix::fs::lchown(socket, None, Some(id)))
+            daemon::group_id(group).and_then(|id| std::os::unix::fs::lchown(socket, None, Some(id)))
     {
         tracing::warn!("unixsocketgroup: '{socket}' does not get the group '{group}': {error}");
     }
-}
-
-fn group_id(name: &str) -> io::Result<u32> {
-    /// It receives the names of all members too.
-    const BUFFER_BYTES: usize = 1 << 20;
-    let (text, mut buffer) = (CString::new(name)?, vec![0; BUFFER_BYTES]);
-    let (mut group, mut found) = (MaybeUninit::<libc::group>::uninit(), ptr::null_mut());
-    // SAFETY: all pointers are valid. `found` stays null, or points to `group` once that is filled.
-    let (code, id) = unsafe {
-        let (group, buffer) = (group.as_mut_ptr(), buffer.as_mut_ptr());
-        let code = libc::getgrnam_r(text.as_ptr(), group, buffer, BUFFER_BYTES, &raw mut found);
-        (code, found.as_ref().map(|group| group.gr_gid))
-    };
-    id.or_else(|| name.parse().ok()).ok_or_else(|| match code {
-        0 => io::Error::other("there is no such group"),
-        code => io::Error::from_raw_os_error(code),
-    })
 }

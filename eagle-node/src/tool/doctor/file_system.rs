@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use memmap2::MmapOptions;
+use eagle_pmem::MappedCheckpoint;
 
 use super::DoctorFinding;
 use crate::file_ops;
@@ -45,8 +45,7 @@ fn missing_features(directory: &Path) -> Result<Vec<&'static str>, (&'static str
     file.write_all(b"probe").map_err(failed("write a file"))?;
     file.sync_data().map_err(failed("sync a file"))?;
     file.try_lock().map_err(io::Error::from).map_err(failed("lock a file"))?;
-    // SAFETY: the mapping is never accessed.
-    unsafe { MmapOptions::new().map_copy(&file) }.map_err(failed("map a file"))?;
+    MappedCheckpoint::from_file(&file, 0, false).map_err(failed("map a file"))?;
     fs::rename(&first, &second).map_err(failed("rename an open file"))?;
     file_ops::sync_dir(directory).map_err(failed("sync the folder"))?;
     let features = [
