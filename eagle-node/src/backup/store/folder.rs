@@ -68,9 +68,8 @@ pub(super) fn visit_entries(
     let failed = |error| store_error(dir, &error);
     for entry in file_ops::optional(fs::read_dir(dir)).map_err(failed)?.into_iter().flatten() {
         match entry.map_err(failed)?.file_name().to_str() {
-            // The root of a volume has this folder, which only root may read.
-            Some("lost+found") | None => {}
-            Some(name) => visit(name)?,
+            Some(name) if !is_stray(dir, name) => visit(name)?,
+            _ => {}
         }
     }
     Ok(())
@@ -82,6 +81,15 @@ fn is_dir(path: &Path) -> Result<bool, BackupError> {
 
 fn store_error(path: &Path, error: &io::Error) -> BackupError {
     BackupError::Store(format!("{}: {error}", path.display()))
+}
+
+/// Whether an entry is inaccessible and has a name that no backup uses, as a volume's `lost+found`.
+fn is_stray(dir: &Path, name: &str) -> bool {
+    let mut stem = name.bytes().take_while(|byte| *byte != b'.');
+    let is_own = name == "claims"
+        || !name.starts_with('.') && stem.all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    let error = || fs::read_dir(dir.join(name)).err()?.raw_os_error();
+    !is_own && matches!(error(), Some(libc::EACCES | libc::ELOOP))
 }
 
 /// Completes a request on this thread. Outside a runtime, `object_store` makes its system calls at
