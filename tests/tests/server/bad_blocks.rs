@@ -119,6 +119,24 @@ fn a_key_is_damaged_only_while_its_own_page_is_unreadable() {
 }
 
 #[test]
+fn an_index_gets_the_documents_that_were_unreadable_during_its_build() {
+    // The bad page has a small document, or a field of a large one.
+    for (tiering, padding) in [("no", 0), ("yes", 0), ("yes", 5000)] {
+        let filler = |key| format!("SET {key} {}", "v".repeat(10_000));
+        let victim = format!("HSET victim t {0}needle{0}", "v".repeat(padding));
+        let lines = vec!["HSET other t a".into(), filler("a"), victim, filler("b"), filler("c")];
+        let folder = DamagedFolder::with_data(lines, "TERM", POOL, needle);
+        let server = folder.start("file", &["--tiering", tiering, "--scrub-mb-per-second", "0"]);
+        let call = |line| call(server.address(), line);
+        assert_eq!(call("FT.CREATE docs SCHEMA t TAG"), "OK");
+        let finds = |count| call("FT.SEARCH docs * LIMIT 0 0 TIMEOUT 0").contains(count);
+        assert!(finds("Integer(1)"));
+        folder.block.end_outage();
+        wait_until("the document is indexed", || finds("Integer(2)"));
+    }
+}
+
+#[test]
 fn a_staged_write_replaces_the_bad_block_in_which_it_ends() {
     // The failing writes keep it out of the pool.
     let options = ["--pool", "file", "--shards", "1", "--enable-debug-command", "yes"];

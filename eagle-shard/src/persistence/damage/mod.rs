@@ -379,6 +379,7 @@ impl Shard {
             (log.damage_generation(), has_damaged_heads);
         damage.next_survey = UnixMs(self.idle_clock.0 + entries / ENTRIES_PER_SURVEY_MS);
         self.retry_failed_splits();
+        self.retry_unread_documents();
         // A search in progress may have skipped a record that can be read now.
         if has_damaged_parts || self.orphan_search.is_some() {
             self.orphan_search = Some(Box::new(OrphanSearch::new(self.collection_id_max)));

@@ -9,7 +9,10 @@
 //! write. A *build* is the scan that indexes existing keys. Budgets count *records*: the time to
 //! process one log record.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+};
 
 use eagle_pmem::{FetchOutcome, PoolOffset, RecordPins};
 
@@ -44,6 +47,20 @@ struct PinnedBatch {
     index_id: u64,
     last_used: UnixMs,
     pins: Vec<RecordPins>,
+}
+
+/// What an index lacks because reads have failed.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadDocuments {
+    keys: BTreeSet<Box<[u8]>>,
+    /// The records that its build has skipped. Their keys are unknown.
+    records: Vec<PoolOffset>,
+}
+
+impl UnreadDocuments {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.records.is_empty()
+    }
 }
 
 /// The indexing work of a shard that waits for the disk.
@@ -163,11 +180,11 @@ impl LocalIndexes {
         None
     }
 
-    /// Removes a document that the disk cannot deliver from an index. The next write to it, or a
-    /// restart, tries again.
+    /// Removes a document that the disk cannot deliver from an index, until it can.
     fn remove_unreadable(&mut self, shard: &Shard, key: &[u8], at: usize) {
         self.index_source(shard, (key, None), at..at + 1);
         self.indexes[at].has_scanned = false;
+        self.indexes[at].unread.keys.insert(key.into());
     }
 
     /// Continues the build of the index at a position from `cursor`, by one batch of buckets.
@@ -198,7 +215,10 @@ impl LocalIndexes {
             match shard.plan_fetch(None, |shard| _ = shard.log.fetch(offset)) {
                 FetchOutcome::Waiting(pinned) => pins.push(pinned),
                 FetchOutcome::Deferred => is_complete = false,
-                FetchOutcome::Failed => handled.push(offset),
+                FetchOutcome::Failed => {
+                    handled.push(offset);
+                    self.indexes[at].unread.records.push(offset);
+                }
                 FetchOutcome::Ready | FetchOutcome::TooLarge => {
                     handled.push(offset);
                     if let Some(key) = shard.document_key(entry, is_json) {
@@ -239,6 +259,24 @@ impl LocalIndexes {
 }
 
 impl Shard {
+    /// Indexes the documents that have become readable. Call it when the damage has changed.
+    pub(crate) fn retry_unread_documents(&mut self) {
+        let mut search = std::mem::take(&mut self.search);
+        for local in &mut search.indexes {
+            if local.unread.records.iter().any(|offset| !self.log.is_damaged(*offset)) {
+                local.build();
+            }
+            local.unread.keys.retain(|key| {
+                let is_damaged = self.is_key_damaged(INDEXED_DB, key);
+                if !is_damaged {
+                    search.cold.push(local.index.definition.id, key);
+                }
+                is_damaged
+            });
+        }
+        self.search = search;
+    }
+
     /// The key of an entry whose record is in memory, if it is a visible document of this kind.
     fn document_key(&self, entry: IndexEntry, is_json: bool) -> Option<&[u8]> {
         let wanted = if is_json { DOCUMENT.name } else { HASH.name };

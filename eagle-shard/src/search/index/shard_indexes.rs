@@ -26,7 +26,7 @@ use crate::{
     keyspace::change::{EventClass, KeyEvent},
     search::{
         aggregate::cursor::AggregateCursor,
-        cold::indexing::ColdIndexing,
+        cold::indexing::{ColdIndexing, UnreadDocuments},
         exec::{memory::SearchMemory, shard_search::SearchTask},
         persistence::{
             file::fingerprint,
@@ -107,6 +107,7 @@ pub(crate) struct LocalIndex {
     pub(crate) scanned_keys: u64,
     /// The records of keys in the buckets at the cursor that are done, while others are on disk.
     pub(crate) handled_keys: Vec<PoolOffset>,
+    pub(crate) unread: UnreadDocuments,
     /// When it was last searched or got a document.
     pub(crate) last_used: UnixMs,
     /// It has scanned the existing keys, unlike a new index with `SKIPINITIALSCAN`.
@@ -124,6 +125,7 @@ impl LocalIndex {
             build: None,
             scanned_keys: 0,
             handled_keys: Vec::new(),
+            unread: UnreadDocuments::default(),
             last_used: now,
             has_scanned: false,
             restore: None,
@@ -149,7 +151,8 @@ impl LocalIndex {
     }
 
     /// Starts indexing the existing keys.
-    fn build(&mut self) {
+    pub(crate) fn build(&mut self) {
+        self.unread = UnreadDocuments::default();
         (self.build, self.scanned_keys) = (Some(DashCursor::START), 0);
         self.handled_keys.clear();
         self.restore.iter_mut().for_each(|restore| restore.needs_scan = true);

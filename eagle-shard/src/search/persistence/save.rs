@@ -74,7 +74,8 @@ impl IndexSave {
     }
 
     fn start_index(&mut self, local: &LocalIndex) {
-        let needs_comparison = local.build.is_some() || !local.has_scanned;
+        let needs_comparison =
+            local.build.is_some() || !local.has_scanned || !local.unread.is_empty();
         self.footers.push(IndexFooter { needs_comparison, ..IndexFooter::default() });
         self.cursor = Default::default();
         // Each change is recorded with the doc ID before and after it.
