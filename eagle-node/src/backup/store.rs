@@ -4,6 +4,7 @@
 //! and so never deleted. A request that fails for a passing reason is repeated on its own, so a
 //! transfer keeps its progress.
 
+mod connector;
 mod folder;
 mod listing;
 mod runs;
@@ -270,7 +271,7 @@ fn open_bucket(bucket: &str) -> Result<[AmazonS3; 2], BackupError> {
     use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, SecretAccessKey, Token};
     // It only fails if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = AmazonS3Builder::from_env();
+    let builder = AmazonS3Builder::from_env().with_http_connector(connector::BucketConnector);
     let value = |key| builder.get_config_value(&key);
     let is_token = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
     // The client panics on a value that is invalid in a request.

@@ -13,6 +13,7 @@ use crate::{
             SocketOptions, is_address_unavailable, is_family_unsupported, listen_exclusive, resolve,
         },
         start_error::StartError,
+        threads::run_blocking,
     },
     shared::client_permits::PermitKind,
 };
@@ -85,7 +86,7 @@ impl DiscoveryListeners {
             tasks.shutdown().await;
             while !is_draining() {
                 let (_, config) = context.node.shared.config();
-                match tokio::task::spawn_blocking(move || Self::bind(&config)).await {
+                match run_blocking(move || Self::bind(&config)).await {
                     Ok(Ok(listeners)) => {
                         self = listeners;
                         break;

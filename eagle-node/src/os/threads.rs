@@ -7,6 +7,7 @@ use std::{
     ffi::c_void,
     io,
     mem::MaybeUninit,
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _},
     ptr,
     sync::RwLock,
     thread::{self, JoinHandle},
@@ -26,6 +27,25 @@ pub(crate) fn spawn_named<T: Send + 'static>(
     // Otherwise each caller would get its own copy of the code that starts a thread.
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     thread::Builder::new().name(name.to_owned()).spawn(work)
+}
+
+/// Runs blocking work for an async task. Unlike tokio's pool, it does not panic without a thread.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    // The task may have been cancelled.
+    spawn_named("blocking", move || drop(sender.send(work())))?;
+    receiver.await.map_err(io::Error::other)
+}
+
+/// Resolves a host name in that way.
+pub(crate) async fn lookup_host((host, port): (&str, u16)) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(vec![(ip, port).into()]);
+    }
+    let target = (host.to_owned(), port);
+    Ok(run_blocking(move || target.to_socket_addrs()).await??.collect())
 }
 
 /// How many more threads can run at once, up to `wanted`.

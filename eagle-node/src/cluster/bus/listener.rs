@@ -13,7 +13,7 @@ use tokio::{
     io::BufReader,
     net::TcpStream,
     sync::{Semaphore, mpsc::Sender, oneshot},
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{sleep, timeout},
 };
 
@@ -31,6 +31,7 @@ use crate::{
             self, SocketOptions, is_address_unavailable, is_family_unsupported, listen_exclusive,
         },
         start_error::StartError,
+        threads::run_blocking,
     },
 };
 
@@ -99,7 +100,7 @@ pub(crate) async fn serve_port(
         // An old address may conflict with a new one, so it is closed first.
         tasks.shutdown().await;
         let (is_first_attempt, wanted) = (bound.take().is_some(), config.bind.clone());
-        match spawn_blocking(move || listen(&config, port)).await {
+        match run_blocking(move || listen(&config, port)).await {
             Ok(Ok(new)) => (listeners, bound) = (new, Some(wanted)),
             Ok(Err(error)) if is_first_attempt => {
                 tracing::error!("After the change of bind: {error}");

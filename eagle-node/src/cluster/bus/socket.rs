@@ -9,9 +9,11 @@ use std::{
 use rustls::ServerConnection;
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader},
-    net::{TcpSocket, TcpStream, UnixStream, lookup_host},
+    net::{TcpSocket, TcpStream, UnixStream},
 };
 use tokio_rustls::{client, server};
+
+use crate::os::threads::lookup_host;
 
 /// A socket, with or without TLS.
 pub(crate) trait BusSocket: AsyncRead + AsyncWrite + Send + Unpin {

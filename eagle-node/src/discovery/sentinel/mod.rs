@@ -35,7 +35,7 @@ use super::{
     DiscoveryContext,
     accepted::{AcceptedClient, close_after_replies, establish, reject, send},
 };
-use crate::{cluster::driver::BusSocket, core::jobs::ClusterChange};
+use crate::{cluster::driver::BusSocket, core::jobs::ClusterChange, os::threads::run_blocking};
 
 /// The maximum size of a request. Real ones have a few dozen bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -150,7 +150,7 @@ async fn fail_over(context: &DiscoveryContext) -> Result<(), String> {
     }
     let cluster = Arc::clone(&context.cluster);
     let change = move || cluster.submit_change(ClusterChange::GroupFailover);
-    let result = tokio::task::spawn_blocking(change).await;
+    let result = run_blocking(change).await;
     context.is_failing_over.store(false, Ordering::Relaxed);
     result.map_err(|error| format!("ERR {error}"))?.map_err(|error| error.to_string())
 }

@@ -35,8 +35,11 @@ use std::{
 
 use corosensei::stack::DefaultStack;
 
-use self::report::CrashCause;
-use crate::{log, os::threads};
+use self::{report::CrashCause, writer::CrashWriter};
+use crate::{
+    log,
+    os::{start_error::StartError, threads},
+};
 
 const FATAL_SIGNALS: [(c_int, &str); 5] = [
     (libc::SIGABRT, "SIGABRT"),
@@ -66,6 +69,7 @@ pub fn install_reporter() {
     }
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
+        exit_if_out_of_threads(panic);
         report_once(CrashCause::Panic(panic));
         // A developer needs the values of a failed assertion, which the report omits.
         if cfg!(debug_assertions) {
@@ -73,6 +77,16 @@ pub fn install_reporter() {
         }
         abort();
     }));
+}
+
+/// glommio and `tracing-appender` panic if they get no thread. That is no bug to report.
+fn exit_if_out_of_threads(panic: &panic::PanicHookInfo<'_>) {
+    let message = panic.payload().downcast_ref::<String>();
+    if message.is_some_and(|message| message.starts_with("failed to spawn ")) {
+        let remedy = StartError::MORE_THREADS;
+        CrashWriter::open().line(format_args!("The server cannot start a thread: {remedy}."));
+        process::exit(1);
+    }
 }
 
 type SignalHandler = extern "C" fn(c_int, *const libc::siginfo_t, *mut c_void);
