@@ -12,6 +12,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use eagle_pmem::TransactionId;
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{call::DbId, slot::SlotId};
 
@@ -64,8 +65,8 @@ pub enum JobTask {
     ChangeLibraries(LibraryChange),
     /// Change the definitions of search indexes with a command, and persist them.
     ChangeIndexDefinitions(OwnedArgs),
-    /// Record that a flush is about to commit, and to drop the index definitions.
-    MarkFlush,
+    /// Record that a flush is about to commit, alone or within this transaction.
+    MarkFlush(Option<TransactionId>),
     /// Persist the index definitions after a flush has changed them.
     StoreIndexDefinitions,
     /// Run a slow command on a large JSON document.

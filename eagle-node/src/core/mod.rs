@@ -393,7 +393,15 @@ impl Core {
     /// Refreshes the loading flag and loads a new configuration. So after changing the node's role,
     /// a thread knows that a core has seen it once that core has ended a turn.
     fn refresh_node_state(&mut self) {
-        self.engine.is_node_loading = self.shared.loading.is_loading();
+        let is_loading = self.shared.loading.is_loading();
+        // The recovery of a flush may have replaced the definitions.
+        if std::mem::replace(&mut self.engine.is_node_loading, is_loading)
+            && self.shared.index_definitions.load().version()
+                > self.engine.shard.catalog().version()
+            && !is_loading
+        {
+            self.refresh_index_definitions(true);
+        }
         if self.shared.config_version() != self.config_version {
             self.reload_config();
         }

@@ -22,6 +22,7 @@ use crate::{
             shipping::proxy::ProxyTable,
         },
     },
+    origin::ConnId,
     shared::replication::acks::AckCounter,
 };
 
@@ -30,6 +31,8 @@ use crate::{
 pub(crate) struct OngoingWork {
     /// An unused `TEMPORARY` search index is being dropped, under a lock on all keys of this core.
     pub(crate) is_dropping_idle_index: bool,
+    /// The client whose running `EXEC` or script has flushed the definitions of search indexes.
+    pub(crate) flushing_client: Option<ConnId>,
     /// Fan-outs: commands that wait for responses from other cores or for a job.
     pub fan_outs: FanOutTable,
     /// Commands and clients that wait for an event of this core.

@@ -17,6 +17,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::Ordering, mpsc},
 };
 
+use eagle_pmem::TransactionId;
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
@@ -34,7 +35,8 @@ use crate::{
 
 /// The file's name.
 pub(super) const FILE_NAME: &str = "eagle.search";
-/// Exists while a flush may have removed the keys, but not yet the definitions.
+/// Exists while a flush may have removed the keys, but not yet the definitions. For a flush within
+/// an `EXEC` or a script, it has the transaction's ID in a line of JSON, and the new definitions.
 pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
@@ -92,6 +94,11 @@ fn changed_catalog(
 pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, DefinitionChangeError> {
     let (after, number) = changed_catalog(shared, args)?;
     store(shared, &|path| {
+        // The transaction of that flush stores them after its commit.
+        if shared.has_uncommitted_flush.load(Ordering::SeqCst) {
+            let has_failed = shared.integrity.has_storage_failed.load(Ordering::Acquire);
+            return if has_failed { Err(io::Error::other("a pool has failed")) } else { Ok(()) };
+        }
         // The marker of an earlier flush must not apply to these definitions.
         file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;
         file_ops::replace(path, &after.dump())
@@ -184,10 +191,22 @@ fn query_nodes(
 }
 
 /// Writes the marker of a flush that is about to commit. A full disk must not prevent the flush:
-/// without the marker, a crash at worst leaves empty indexes.
-pub(crate) fn mark_flush(shared: &SharedState) {
+/// without the marker, a crash at worst leaves the old definitions.
+pub(crate) fn mark_flush(shared: &SharedState, enclosing: Option<TransactionId>) {
+    let mut bytes = Vec::new();
+    if let Some(TransactionId { epoch, coordinator, number }) = enclosing {
+        bytes = format!("[{epoch},{coordinator},{number}]\n").into_bytes();
+        bytes.extend(shared.index_definitions.load().dump());
+    }
     // The error is logged.
-    drop(store(shared, &|path| file_ops::replace(&path.with_file_name(FLUSH_MARKER), b"")));
+    drop(store(shared, &|path| file_ops::replace(&path.with_file_name(FLUSH_MARKER), &bytes)));
+}
+
+/// The transaction of a marker, and the commands of its definitions.
+fn parse_marker(bytes: &[u8]) -> Option<(TransactionId, Vec<OwnedArgs>)> {
+    let (line, catalog) = bytes.split_at(memchr::memchr(b'\n', bytes)? + 1);
+    let (epoch, coordinator, number) = serde_json::from_slice(line).ok()?;
+    Some((TransactionId { epoch, coordinator, number }, IndexCatalog::stored_commands(catalog)?))
 }
 
 /// Stores the current definitions, after a flush has changed them.
@@ -203,15 +222,32 @@ pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChang
     Ok(0)
 }
 
-/// Ends the loading of a start that has found the marker. The flush has committed if database 0,
-/// which has all documents, is empty. Then it is repeated, which drops the definitions.
+/// Ends the loading of a start that has found the marker. A flush of its own has committed if
+/// database 0, which has all documents, is empty. Then it is repeated, which drops the definitions.
+///
+/// A transaction may have written keys after its flush, so its marks in the logs decide. If an
+/// earlier start or a resharding has consumed those, the old definitions stay.
 pub(crate) fn recover_flush(
     listeners: &LoopbackListeners,
     shared: &SharedState,
 ) -> Result<(), Box<dyn Error>> {
     await_pools(listeners, shared)?;
     let mut own = ServerConnection::loopback(listeners.connect(0)?);
-    if own.call_for_line(&[b"DBSIZE"])? == ":0" {
+    let path = shared.index_definitions_file.as_ref().ok_or("There are no pools")?;
+    let marker = on_file(&path.with_file_name(FLUSH_MARKER), file_ops::read)?.unwrap_or_default();
+    if let Some((id, commands)) = parse_marker(&marker) {
+        if shared.loading.has_applied(id) {
+            // The cores adopt them at the end of the loading.
+            shared.index_definitions.update(|old| {
+                Ok::<_, Infallible>(Arc::new(
+                    old.after_flush().with_cluster_definitions(&commands, 0),
+                ))
+            })?;
+            // The error is logged. A full disk must not stop a start.
+            let stored = shared.index_definitions.load().dump();
+            drop(store(shared, &|path| file_ops::retry(|| file_ops::replace(path, &stored))));
+        }
+    } else if own.call_for_line(&[b"DBSIZE"])? == ":0" {
         let reply = own.call_for_line(&[b"FLUSHDB"])?;
         if let Some(line) = reply.strip_prefix('-') {
             if shared.integrity.has_storage_failed.load(Ordering::Acquire) {

@@ -62,6 +62,11 @@ impl TransactionTable {
         !self.participating.is_empty()
     }
 
+    /// Whether a transaction keeps keys of this shard locked until its part is synced.
+    pub(crate) fn awaits_sync(&self) -> bool {
+        self.participating.values().any(|part| part.prepared == Some(DurabilityLevel::Synced))
+    }
+
     /// The lowest *epoch* (round in which all cores sync their logs) of the transactions that this
     /// core coordinates.
     pub(crate) fn oldest_epoch(&self) -> Option<u64> {
@@ -130,6 +135,11 @@ impl ShardEngine {
     /// The shards that have written for a connection's two-phase commit, or are about to.
     pub(crate) fn writers(&self, conn: ConnId) -> Option<&ShardSet> {
         Some(&self.transactions.coordinated.get(&conn)?.writers)
+    }
+
+    /// The ID of a connection's two-phase commit.
+    pub(crate) fn transaction_id(&self, conn: ConnId) -> Option<TransactionId> {
+        Some(self.transactions.coordinated.get(&conn)?.id)
     }
 
     /// Forgets a connection's transaction, whose keys are being unlocked.

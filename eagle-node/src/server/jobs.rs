@@ -254,8 +254,8 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         JobTask::ChangeIndexDefinitions(argv) => {
             return Ok(index_definitions::change(shared, argv.as_args())?);
         }
-        JobTask::MarkFlush => {
-            index_definitions::mark_flush(shared);
+        JobTask::MarkFlush(enclosing) => {
+            index_definitions::mark_flush(shared, *enclosing);
             Ok(())
         }
         JobTask::StoreIndexDefinitions => return Ok(index_definitions::store_current(shared)?),

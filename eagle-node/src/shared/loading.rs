@@ -7,7 +7,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use eagle_pmem::TransactionMark;
+use eagle_pmem::{TransactionId, TransactionMark};
 use eagle_shard as shard;
 
 use crate::origin::CoreId;
@@ -201,6 +201,18 @@ impl LoadingProgress {
     ) -> Option<Vec<FoundTransactions>> {
         self.cores.get(core.index())?.transactions.get_or_init(found);
         self.cores.iter().map(|part| part.transactions.get().cloned()).collect()
+    }
+
+    /// Whether the loaded pools have ended with this transaction, and recovery has applied it.
+    pub(crate) fn has_applied(&self, id: TransactionId) -> bool {
+        let found = self.cores.iter().filter_map(|core| core.transactions.get());
+        let stable_epoch = found.clone().map(|it| it.stable_epoch).max().unwrap_or_default();
+        let marks: Vec<_> = found.map(|it| it.marks.clone()).collect();
+        let verdicts = shard::persistence::recovery::decide_transactions(stable_epoch, &marks);
+        marks.iter().zip(verdicts).any(|(marks, verdict)| {
+            (0..verdict.truncate_before_mark.unwrap_or(marks.len()))
+                .any(|at| marks[at].id == id && !verdict.discarded_marks.contains(&at))
+        })
     }
 
     /// Records that a core has finished loading, with this many keys.

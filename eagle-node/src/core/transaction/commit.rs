@@ -34,7 +34,7 @@ use crate::{
         Core,
         connection::Session,
         locks::LockedKeys,
-        transaction::coordinator::{TransactionState, TransactionWork},
+        transaction::coordinator::{TransactionState, TransactionWork, flush},
     },
     engine::{
         durability::commit_gate::DurabilityLevel,
@@ -85,7 +85,8 @@ impl Core {
         let (conn, durability) =
             (session.conn, self.engine.durability_level(session.options.durability));
         let writers = self.engine.writers(conn).cloned().unwrap_or_default();
-        if writers.iter().any(|shard| shard != self.id.0) {
+        let has_flushed = self.ongoing.flushing_client == Some(conn);
+        if has_flushed || writers.iter().any(|shard| shard != self.id.0) {
             // They may have stored unwritten data of this shard, whose reads do not wait.
             if self.engine.gate.is_dirty(DurabilityLevel::Written)
                 && (session.replies.is_muted()
@@ -98,6 +99,9 @@ impl Core {
             let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
             let index = self.ongoing.fan_outs.add(conn, meta);
             let state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
+            if has_flushed {
+                return flush::commit_enclosing(self, index, state, now);
+            }
             return self.commit_transaction(index, state, now);
         }
         let has_written = writers.contains(self.id.0);

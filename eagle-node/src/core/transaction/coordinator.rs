@@ -29,7 +29,7 @@ mod blocking;
 mod commands;
 pub(crate) mod direct;
 mod driver;
-mod flush;
+pub(super) mod flush;
 pub(crate) mod linked;
 pub(crate) mod multi_step;
 mod offloaded;
@@ -38,7 +38,7 @@ use ahash::AHashSet;
 use eagle_resp::OwnedArgs;
 use eagle_shard::dash::HashedKey;
 
-use self::multi_step::MultiStepCommand;
+use self::{flush::FlushStep, multi_step::MultiStepCommand};
 use crate::{
     core::{
         Core,
@@ -63,6 +63,8 @@ pub(crate) struct TransactionState {
     pub(super) is_two_phase: bool,
     pub(super) stage: TransactionStage,
     pub(super) work: TransactionWork,
+    /// Set for a flush that has yet to persist the definitions of the search indexes.
+    flush: Option<FlushStep>,
 }
 
 /// The stage of a transaction.
@@ -93,7 +95,7 @@ impl TransactionState {
     /// A transaction that has locked nothing yet.
     pub(super) fn new(locks: LockedKeys, is_two_phase: bool, work: TransactionWork) -> Box<Self> {
         let stage = TransactionStage::Locking;
-        Box::new(Self { locks, is_nested: false, is_two_phase, stage, work })
+        Box::new(Self { locks, is_nested: false, is_two_phase, stage, work, flush: None })
     }
 
     /// Whether the next step is another bounded slice of work on one shard, which only starts at
@@ -187,7 +189,7 @@ impl Core {
 
     /// Unlocks the keys and replies, once all shards have prepared or some have failed.
     fn conclude_transaction(&mut self, index: u32, state: TransactionState, now: TurnTime) {
-        if matches!(&state.work, TransactionWork::MultiStep(command) if command.flush.is_some()) {
+        if state.flush.is_some() {
             return self.continue_flush(index, Box::new(state), now);
         }
         let fan_out = self.ongoing.fan_outs.remove(index as usize);

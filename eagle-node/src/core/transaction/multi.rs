@@ -51,7 +51,7 @@ use crate::{
         moves::steering,
         order,
         transaction::{
-            coordinator::{TransactionState, TransactionWork, linked},
+            coordinator::{TransactionState, TransactionWork, flush, linked},
             fan_out::{FanOut, FanOutKind},
             key_analysis::KeyScope,
             oversized,
@@ -353,6 +353,10 @@ impl Core {
         if locks.meta.spec.writes() {
             self.engine.coordinate(session.conn);
         }
+        if self.ongoing.flushing_client == Some(session.conn) {
+            // The request of its flush is queued already.
+            self.enlist_shard(self.id, session.conn);
+        }
         session.client_replies().begin_parts(locks.meta.spec.writes());
         transaction.locks = Some(locks);
         session.transaction = Some(transaction);
@@ -603,6 +607,7 @@ impl Core {
 
     /// Unlocks the keys of a transaction that cannot continue because its client has disconnected.
     pub(crate) fn abandon_transaction(&mut self, session: &mut Session) {
+        flush::abandon(self, session.conn);
         if let Some(locks) = session.transaction.take().and_then(|transaction| transaction.locks) {
             self.release_locks(&locks, session.conn);
         }

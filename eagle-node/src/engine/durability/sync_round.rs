@@ -129,8 +129,10 @@ fn ask_shards(engine: &mut ShardEngine, has_direct_replies: bool) {
     // A shard publishes its last sync before its failure.
     let is_lost =
         |(id, to): &(CoreId, _)| positions.has_failed(*id) && !positions.is_synced(*id, *to);
-    if (has_direct_replies || engine.sync_mode == SyncMode::Always)
-        && positions.has_any_failed()
+    if positions.has_any_failed()
+        && (has_direct_replies
+            || engine.sync_mode == SyncMode::Always
+            || engine.transactions.awaits_sync())
         && rounds.awaited.iter().any(is_lost)
     {
         // The next start may roll back any later write on this shard too.

@@ -5,13 +5,13 @@
 //!  lock ─▶ flush in memory ─▶ write a marker ─▶ commit, synced ─▶ store, remove the marker ─▶ unlock
 //! ```
 //!
-//! A start that finds the marker drops the definitions if the keys are gone
-//! (`datadir::index_definitions`). That test needs the locks to keep other writes out, so within an
-//! `EXEC` or a script the definitions are stored at once, as for `FT.DROPINDEX`.
+//! A start that finds the marker completes the flush if it has committed
+//! (`datadir::index_definitions`). Within an `EXEC` or a script, the steps from the marker on are
+//! those of the enclosing transaction. Until then, later changes of definitions stay in memory too.
 
 use std::sync::atomic::Ordering;
 
-use super::TransactionState;
+use super::{TransactionState, TransactionWork};
 use crate::{
     core::{
         Core,
@@ -19,8 +19,11 @@ use crate::{
         rpc::merge::encode_error,
         transaction::fan_out::FanOutFailure,
     },
-    engine::{durability::commit_gate::DurabilityLevel, request::RequestMeta},
-    origin::TurnTime,
+    engine::{
+        durability::commit_gate::DurabilityLevel,
+        request::{RequestMeta, RequestScope},
+    },
+    origin::{ConnId, TurnTime},
 };
 
 /// How often the definitions are written. The flush cannot be undone if that fails.
@@ -35,11 +38,39 @@ pub(super) enum FlushStep {
     Storing { attempt: u8 },
 }
 
+/// Commits an `EXEC` or a script that has run such a flush.
+#[cold]
+pub(in crate::core::transaction) fn commit_enclosing(
+    home: &mut Core,
+    index: u32,
+    mut state: Box<TransactionState>,
+    now: TurnTime,
+) {
+    home.ongoing.flushing_client = None;
+    state.flush = Some(FlushStep::Running);
+    home.continue_flush(index, state, now);
+}
+
+/// Handles the end of a transaction without a commit. Its writes so far remain.
+pub(in crate::core::transaction) fn abandon(home: &mut Core, conn: ConnId) {
+    if home.ongoing.flushing_client.take_if(|client| *client == conn).is_some() {
+        home.shared.has_uncommitted_flush.store(false, Ordering::SeqCst);
+        home.start_drop_job(&[], JobTask::StoreIndexDefinitions);
+    }
+}
+
 impl Core {
     /// The first step of a command whose keys are locked, if it is such a flush.
-    pub(super) fn begin_flush(&self, meta: &RequestMeta, is_nested: bool) -> Option<FlushStep> {
+    pub(super) fn begin_flush(
+        &mut self,
+        conn: ConnId,
+        meta: &RequestMeta,
+        is_nested: bool,
+    ) -> Option<FlushStep> {
         self.flushes_stored_definitions(meta).then(|| {
-            self.shared.has_uncommitted_flush.store(!is_nested, Ordering::SeqCst);
+            let is_enclosed = meta.scope == RequestScope::Transaction;
+            self.ongoing.flushing_client = is_enclosed.then_some(conn);
+            self.shared.has_uncommitted_flush.store(!is_nested || is_enclosed, Ordering::SeqCst);
             FlushStep::Running
         })
     }
@@ -52,12 +83,15 @@ impl Core {
         now: TurnTime,
     ) {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
-        let command = state.work.multi_step();
-        if let (Some(FlushStep::Storing { attempt }), Err(line)) = (command.flush, result) {
+        if let (Some(FlushStep::Storing { attempt }), Err(line)) = (state.flush, result) {
             if attempt < STORE_ATTEMPTS_MAX {
                 return self.store_definitions(index, state, attempt + 1);
             }
-            command.reply = encode_error(line);
+            match &mut state.work {
+                TransactionWork::MultiStep(command) => command.reply = encode_error(line),
+                // Its replies are complete, and would promise that all is stored.
+                _ => self.kill_client(self.ongoing.fan_outs[index as usize].conn, false),
+            }
         }
         self.continue_flush(index, state, now);
     }
@@ -70,17 +104,20 @@ impl Core {
         mut state: Box<TransactionState>,
         now: TurnTime,
     ) {
-        let (command, fan_out) =
-            (state.work.multi_step(), &mut self.ongoing.fan_outs[index as usize]);
-        let is_refused = command.reply.starts_with(b"-");
-        match command.flush.take().expect("it is such a flush") {
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        let (is_refused, enclosing) = match &state.work {
+            TransactionWork::MultiStep(command) => (command.reply.starts_with(b"-"), None),
+            _ => (false, self.engine.transaction_id(fan_out.conn)),
+        };
+        match state.flush.take().expect("it is such a flush") {
+            // Before a commit the job stores nothing, but later commands follow the publication.
             FlushStep::Running if state.is_nested => self.store_definitions(index, state, 1),
             FlushStep::Running if !is_refused => {
-                command.flush = Some(FlushStep::Marking);
-                self.start_flush_job(index, state, JobTask::MarkFlush);
+                state.flush = Some(FlushStep::Marking);
+                self.start_flush_job(index, state, JobTask::MarkFlush(enclosing));
             }
             FlushStep::Running | FlushStep::Marking => {
-                command.flush = Some(FlushStep::Committing);
+                state.flush = Some(FlushStep::Committing);
                 // The file is synced, so a power failure must not bring the keys back either.
                 fan_out.meta.durability = DurabilityLevel::Synced;
                 self.commit_transaction(index, state, now);
@@ -97,7 +134,7 @@ impl Core {
     }
 
     fn store_definitions(&mut self, index: u32, mut state: Box<TransactionState>, attempt: u8) {
-        state.work.multi_step().flush = Some(FlushStep::Storing { attempt });
+        state.flush = Some(FlushStep::Storing { attempt });
         self.start_flush_job(index, state, JobTask::StoreIndexDefinitions);
     }
 

@@ -28,7 +28,6 @@ use eagle_shard::{
 use super::{
     TransactionStage, TransactionState, TransactionWork,
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
-    flush::FlushStep,
     linked::{self, LinkLocks},
 };
 use crate::{
@@ -71,8 +70,6 @@ pub(crate) struct MultiStepCommand {
     pub(super) fetch_waits_since_us: Option<u64>,
     /// Allows it to fetch its values although other commands have used up the memory for that.
     pub(super) fetch_overdraft: Option<MemoryReservation>,
-    /// Set for a flush that has yet to persist the definitions of the search indexes.
-    pub(super) flush: Option<FlushStep>,
     pub(super) links: LinkLocks,
     /// One for each of its shards, once it has turned out to be a sliced write.
     pub(super) sliced_writes: Vec<SlicedWriteGuard>,
@@ -241,7 +238,7 @@ impl Core {
             let reply = state.locks.error_reply.take().unwrap_or_default();
             return self.commit_multi_step(index, state, reply, now);
         }
-        multi_step.flush = self.begin_flush(&meta, state.is_nested);
+        state.flush = self.begin_flush(conn, &meta, state.is_nested);
         let args = std::mem::take(&mut self.ongoing.fan_outs[index as usize].args);
         let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);
         let context = RequestContext { meta, args: args.as_args(), reply_bytes_max, now };
@@ -399,7 +396,7 @@ impl Core {
             }
         }
         multi_step.reply = reply;
-        if multi_step.flush.is_some() {
+        if state.flush.is_some() {
             return self.continue_flush(index, state, now);
         }
         self.commit_transaction(index, state, now);
