@@ -70,6 +70,10 @@ const CLOCK_STEP_MS_MAX: u64 = 10_000;
 /// A promoted replica that cannot reach its parent for this long takes a snapshot instead.
 const PARENT_TIMEOUT_MS: u64 = 3_000;
 
+/// A timeline advances with each poll, unless its writes wait for the disk, replicas or a lease.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+const STALLED: &str = "The backup has stalled, because the server cannot commit writes";
 const SNAPSHOT_FAILED: &str = "A snapshot has failed";
 const LACKS_KEYS: &str = "The backup's snapshot lacks the damaged keys, so older ones are kept";
 const POSTPONED: &str = "Snapshots are postponed, so that the backup keeps the damaged keys";
@@ -114,6 +118,8 @@ pub(super) struct BackupRecorder {
     error: Option<String>,
     retry_at: Instant,
     retry_delay: Duration,
+    /// When the timeline last advanced, or had no reason to.
+    advanced_at: Instant,
 }
 
 impl BackupRecorder {
@@ -142,6 +148,7 @@ impl BackupRecorder {
             error: None,
             retry_at: Instant::now(),
             retry_delay: RETRY_DELAY_MIN,
+            advanced_at: Instant::now(),
         };
         recorder.publish_status();
         recorder
@@ -179,6 +186,11 @@ impl BackupRecorder {
 
     fn step(&mut self) -> io::Result<()> {
         self.config = self.shared.config().1;
+        if self.shared.loading.is_loading()
+            || self.timeline.as_ref().is_none_or(|it| !it.has_stream)
+        {
+            self.advanced_at = Instant::now();
+        }
         if !self.is_spool_open {
             return if Instant::now() < self.retry_at { Ok(()) } else { self.open_spool() };
         }
@@ -307,6 +319,7 @@ impl BackupRecorder {
         };
         if let Some(timeline) = self.timeline.as_mut().filter(|_| is_confirmed) {
             timeline.advance(unix_ms);
+            self.advanced_at = Instant::now();
         }
         match (item, &mut self.timeline) {
             (FeedItem::Commands(db, bytes, after), Some(timeline)) => {
@@ -603,6 +616,9 @@ impl BackupRecorder {
         let (uploads, settings) = (self.uploader.state(), &self.config.backup);
         let upload_error = uploads.error();
         let mut errors: Vec<String> = self.error.iter().chain(upload_error).cloned().collect();
+        let is_stalled = self.shared.integrity.has_storage_failed.load(Ordering::Acquire)
+            || self.advanced_at.elapsed() > STALL_TIMEOUT;
+        errors.extend(is_stalled.then(|| STALLED.to_owned()));
         let is_restorable = uploads
             .audit
             .restorable

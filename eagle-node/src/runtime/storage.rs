@@ -26,8 +26,9 @@
 //! already sent.
 //!
 //! Nothing blocks: each operation ends with a completion, and each request with an event once all
-//! of it is done. A short write is completed before it is reported. An error is reported and never
-//! retried. A successful sync only counts if it certainly started after the preceding writes ended.
+//! of it is done. A short write is completed before it is reported. A failed write is repeated a
+//! few times, and a failed sync never.
+//! A successful sync only counts if it certainly started after the preceding writes ended.
 //! One whose chain was broken by a short write, or split (see [`super::ring`]), is repeated.
 //!
 //! The file grows through a separate descriptor. The kernel reports a failed write-back once per
@@ -71,6 +72,7 @@ const _: () = assert!(GROW_TAG < CHECKPOINT_TAG && CHECKPOINT_TAG < PUNCH_TAG);
 const READ_TAG: u32 = 5 << 24;
 const COLD_TAG: u32 = 6 << 24;
 const STAGE_TAG: u32 = 7 << 24;
+const RETRY_TAG: u32 = 8 << 24;
 /// Masks the kind of an operation, from [`SYNC_TAG`] upwards. The lower bits are the index of a
 /// write's piece.
 const KIND_MASK: u32 = !0 << 24;
@@ -101,6 +103,8 @@ const DELETE_RESERVE_BYTES: u64 = 128 << 10;
 const ZERO_CHUNK_BYTES: usize = 256 << 10;
 /// How often a write may make no progress without an error.
 const NO_PROGRESS_MAX: u32 = 1000;
+/// The pauses before the repetitions of a failed write. A stop leaves the cores at least a second.
+const RETRY_DELAYS_MS: [u64; 3] = [10, 100, 500];
 
 /// The I/O state of a core's pool file.
 pub(super) struct PoolIo {
@@ -150,7 +154,25 @@ struct PendingWrite {
     must_use_cache: bool,
     in_flight: usize,
     no_progress: u32,
+    retries: usize,
     error: Option<i32>,
+}
+
+impl PendingWrite {
+    /// Starts over after an error, and returns the pause before that. All pieces are repeated,
+    /// because one that syncs itself may have reported the error of another.
+    fn rewind(&mut self) -> Option<Duration> {
+        let delay_ms = *RETRY_DELAYS_MS.get(self.retries)?;
+        // The core waits for space itself.
+        self.error.take_if(|code| !matches!(*code, libc::ENOSPC | libc::EDQUOT))?;
+        for piece in &mut self.pieces {
+            let written = piece.len - std::mem::replace(&mut piece.left, piece.len);
+            piece.offset -= written;
+            piece.bytes = piece.bytes.wrapping_sub(written as usize);
+        }
+        (self.retries, self.no_progress) = (self.retries + 1, 0);
+        Some(Duration::from_millis(delay_ms))
+    }
 }
 
 /// One range of a write.
@@ -158,6 +180,7 @@ struct WriteRange {
     offset: u64,
     bytes: *const u8,
     left: u64,
+    len: u64,
     /// An injected error with which its operation fails without being tried.
     fault: Option<i32>,
 }
@@ -272,6 +295,7 @@ impl PoolIo {
                     offset: range.start,
                     bytes: bytes(range.clone()).as_ptr(),
                     left: range.end - range.start,
+                    len: range.end - range.start,
                     fault: None,
                 };
                 let pieces = ranges.iter().map(piece).collect();
@@ -284,6 +308,7 @@ impl PoolIo {
                     must_use_cache: false,
                     in_flight: 0,
                     no_progress: 0,
+                    retries: 0,
                     error: None,
                 });
                 self.sync = if sync { Some(PendingSync::default()) } else { self.sync.take() };
@@ -377,6 +402,7 @@ impl PoolIo {
                 self.is_growing_stage = false;
                 self.finished.push_back((StorageOpKind::GrowStage, result.map(drop)));
             }
+            RETRY_TAG => self.write.as_mut().expect("a write pauses").in_flight -= 1,
             READ_TAG => return self.scrub_reader.on_completion(result, ring),
             _ => self.piece_completed(operation as usize, result),
         }
@@ -562,16 +588,7 @@ impl PoolIo {
                 self.write = None;
                 self.finished.push_back((StorageOpKind::Write, Ok(())));
             } else if write.in_flight == 0 && chain_is_over {
-                match write.error {
-                    Some(code) => {
-                        if write.needs_sync {
-                            self.sync = None;
-                        }
-                        self.write = None;
-                        self.finished.push_back((StorageOpKind::Write, Err(code)));
-                    }
-                    None => self.continue_write(ring, faults),
-                }
+                self.resume_write(ring, faults);
             }
         }
         if self.write.as_ref().is_some_and(|write| write.needs_sync) {
@@ -585,6 +602,28 @@ impl PoolIo {
             }
             Some(SyncState::Delayed | SyncState::InFlight) | None => {}
         }
+    }
+
+    /// Continues, repeats or fails an incomplete write that has nothing in flight.
+    fn resume_write(&mut self, ring: &mut Ring, faults: &FaultInjector) {
+        let write = self.write.as_mut().expect("a write is incomplete");
+        // In a split chain the sync has run, and its error may be that of earlier writes.
+        let has_failed_sync = write.needs_sync
+            && matches!(self.sync, Some(PendingSync { state: SyncState::Completed(Err(_)), .. }));
+        let Some(code) = has_failed_sync.then_some(libc::EIO).or(write.error) else {
+            return self.continue_write(ring, faults);
+        };
+        if !has_failed_sync && let Some(delay) = write.rewind() {
+            let error = std::io::Error::from_raw_os_error(code);
+            tracing::warn!("A write to shard {}'s pool is repeated: {error}", self.core.0);
+            write.in_flight = 1;
+            return ring.sleep(RETRY_TAG, delay);
+        }
+        if write.needs_sync {
+            self.sync = None;
+        }
+        self.write = None;
+        self.finished.push_back((StorageOpKind::Write, Err(code)));
     }
 
     fn start_sync(&mut self, ring: &mut Ring, faults: &FaultInjector) {

@@ -19,6 +19,7 @@
 //! | `http` | the admin port: metrics and health checks |
 //! | `watchdog` | detects and wakes stuck cores |
 //! | `progress_bar` | loading progress on a terminal |
+//! | `pool_repair` | restarts the server after a disk error, once the disk works again |
 //! | `restart` | replaces the process where only a start helps |
 //! | `shutdown` | the main thread's loop, and the steps of a shutdown |
 //!
@@ -33,6 +34,7 @@ mod job_error;
 pub(crate) mod jobs;
 pub(crate) mod launch;
 mod offload_pool;
+mod pool_repair;
 pub mod preflight;
 mod progress_bar;
 pub(crate) mod resource_plan;
@@ -62,6 +64,7 @@ use self::{
     core_thread::CoreThreadArgs,
     http::{AdminServer, StatsSource},
     jobs::JobContext,
+    pool_repair::PoolRepair,
     progress_bar::LoadProgressBar,
     settings::ProcessSettings,
     start::StartupData,
@@ -181,6 +184,7 @@ pub struct ServerNode {
     has_announced_ready: bool,
     supervisor: ServiceNotifier,
     watchdog: CoreWatchdog,
+    pool_repair: PoolRepair,
     job_context: JobContext,
     progress: LoadProgressBar,
 }
@@ -325,6 +329,7 @@ impl ServerNode {
             has_announced_ready: false,
             supervisor,
             watchdog: CoreWatchdog::new(),
+            pool_repair: PoolRepair::new(&pools)?,
             job_context,
             progress: LoadProgressBar::default(),
         };

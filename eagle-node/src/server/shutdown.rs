@@ -154,6 +154,7 @@ impl ServerNode {
                 self.refresh_status(&progress, &mut is_saving);
                 trimmer.poll(&self.handles.shared);
                 restart::review_oversized(&self.handles.shared);
+                self.pool_repair.poll(&self.handles.shared);
                 self.save_small_files();
                 tls_reloader.poll(&self.handles.shared, last_refresh);
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));

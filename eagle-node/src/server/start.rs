@@ -122,7 +122,7 @@ pub(super) fn lock_pools(
         }
         Some(RestartReason::Damage(message)) => return Err(StartError::Damaged(message.clone())),
         Some(RestartReason::Restore) => Some(PoolReplacement::Restore),
-        Some(RestartReason::Transaction) | None => None,
+        Some(RestartReason::Transaction | RestartReason::Storage) | None => None,
     };
     set_aside::move_pools(config, replacement)?;
     let pool_set = PoolSet::lock_dirs(config)?;

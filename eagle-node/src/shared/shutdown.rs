@@ -17,6 +17,8 @@ pub(crate) enum RestartReason {
     Restore,
     /// Its start has failed with this message, and another node may have a sound copy.
     Damage(String),
+    /// A write or sync of a pool has failed, and the disk works again.
+    Storage,
 }
 
 /// A request that all cores pause writes.

@@ -610,7 +610,10 @@ impl ClusterThread {
                     return Ok(());
                 }
                 Ok(()) => return Ok(()),
-                Err(error) if error.is_permanent() => return Err(error),
+                Err(error) if error.is_permanent() => {
+                    self.shared.integrity.has_cluster_file_failed.store(true, Ordering::Release);
+                    return Err(error);
+                }
                 Err(reason) => {
                     if !std::mem::replace(&mut has_failed, true) {
                         tracing::error!(

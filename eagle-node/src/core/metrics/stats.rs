@@ -16,7 +16,7 @@ use super::hot_keys::KeyStats;
 use crate::{
     acl,
     engine::{
-        durability::storage::StorageStats,
+        durability::stats::StorageStats,
         histogram::{Histogram, LatencyBucket},
         latency_events,
     },

@@ -9,8 +9,10 @@ pub(crate) mod position;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
 mod stall_reserve;
+pub mod stats;
 pub mod storage;
 pub(crate) mod sync_round;
+mod unsynced;
 
 use std::ops::Range;
 

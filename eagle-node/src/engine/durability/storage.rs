@@ -31,9 +31,9 @@
 //! Only the commit gate ([`crate::engine::durability::commit_gate`]) releases replies, so no bug
 //! here can send a reply too early.
 //!
-//! - Any sync error is permanent, and so is any write error other than lack of space. The state of
-//!   the file is then unknown, and a later successful sync would prove nothing (Rebello et al.,
-//!   "Can Applications Recover from fsync Failures?", ATC 2020).
+//! - Any sync error is permanent, and so is a write error that outlasts the runtime's retries. A
+//!   later successful sync would prove nothing (Rebello et al., "Can Applications Recover from
+//!   fsync Failures?", ATC 2020), so `server::pool_repair` restarts the server.
 //! - A failure to grow is not permanent: the log refuses writes that need space, and the core
 //!   retries, first with a smaller increment.
 //! - If hole punching fails, the file retains the space.
@@ -50,8 +50,9 @@ use crate::{
             StorageActions, StorageOp, StorageOpKind,
             commit_gate::{DurabilityLevel, DurablePosition, DurableWatermarks},
             stall_reserve::StallReserve,
+            stats::StorageStats,
+            unsynced::UnsyncedRanges,
         },
-        histogram::Histogram,
         latency_events::LatencyEvent,
         replication::journal,
     },
@@ -80,6 +81,7 @@ const HUNG_AFTER_US: u64 = 500_000;
 pub(crate) struct StorageOperations {
     writing: Option<InFlightWrite>,
     syncing: Option<InFlightSync>,
+    unsynced: UnsyncedRanges,
     is_growing: bool,
     is_growing_stage: bool,
     pub(super) stall_reserve: StallReserve,
@@ -135,38 +137,6 @@ struct InFlightSync {
 /// A write or a sync failed. Only a restart clears this.
 #[derive(Debug)]
 pub(crate) struct StorageFailed;
-
-/// Storage counters since startup.
-#[derive(Clone, Debug, Default)]
-pub struct StorageStats {
-    /// Successful commits.
-    pub commits: u64,
-    /// Their latency, up to the configured durability level.
-    pub latency: Histogram,
-    /// Bytes written by them.
-    pub bytes: u64,
-    /// Successful syncs.
-    pub syncs: u64,
-    /// How often a sync became due while the previous one was in flight.
-    pub syncs_delayed: u64,
-    /// Failed attempts to grow.
-    pub growths_failed: u64,
-    /// Bytes returned to the file system.
-    pub punched_bytes: u64,
-}
-
-impl StorageStats {
-    /// Adds another core's counters.
-    pub fn add(&mut self, other: &Self) {
-        self.commits += other.commits;
-        self.latency.add(&other.latency);
-        self.bytes += other.bytes;
-        self.syncs += other.syncs;
-        self.syncs_delayed += other.syncs_delayed;
-        self.growths_failed += other.growths_failed;
-        self.punched_bytes += other.punched_bytes;
-    }
-}
 
 impl StorageOperations {
     /// The state for a pool file that has everything up to `position`.
@@ -250,6 +220,8 @@ impl ShardEngine {
             self.commit_turn(now);
             self.begin_write(now, actions);
             self.begin_sync(now, actions);
+        } else if self.gate.has_failed() {
+            self.request_repair();
         }
         if self.is_durable && !self.gate.has_failed() {
             self.update_stall_reserve(now);
@@ -494,6 +466,7 @@ impl ShardEngine {
         let is_in_file = storage.in_file_to >= self.gate.storage_watermarks().written;
         if is_in_file && self.is_sync_due(now) {
             let mark = Some(self.shard.begin_sync());
+            self.storage.unsynced.begin_sync();
             self.gate.begin_sync();
             self.storage.syncing =
                 Some(InFlightSync { mark, start_us: now.mono_us, delays_next: false });
@@ -560,6 +533,7 @@ impl ShardEngine {
         result: Result<(), i32>,
     ) -> Result<(), StorageFailed> {
         let mut writing = self.storage.writing.take().expect("a completed write was in flight");
+        self.storage.unsynced.add(&writing.ranges);
         let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !self.draining;
         if std::mem::replace(&mut self.storage.is_disk_full, is_disk_full) != is_disk_full {
             self.log_disk_full(is_disk_full);
@@ -573,6 +547,7 @@ impl ShardEngine {
             if writing.has_linked_sync {
                 self.storage.syncing = None;
             }
+            self.shared.integrity.failed_pools.add(self.id);
             return Err(self.log_storage_failure("write", code));
         }
         if self.gate.has_failed() {
@@ -588,6 +563,7 @@ impl ShardEngine {
             // The sync covers this write and all earlier ones: no other write has completed since
             // it started.
             let mark = self.shard.begin_sync();
+            self.storage.unsynced.begin_sync();
             if writing.is_awaited {
                 self.gate.begin_sync();
             }
@@ -610,6 +586,7 @@ impl ShardEngine {
     ) -> Result<(), StorageFailed> {
         let syncing = self.storage.syncing.take().expect("a completed sync was in flight");
         if let Err(code) = result {
+            self.shared.integrity.failed_pools.add(self.id);
             return Err(self.log_storage_failure("sync", code));
         }
         if self.gate.has_failed() {
@@ -617,6 +594,7 @@ impl ShardEngine {
         }
         self.shard.end_sync(syncing.mark.expect("a sync ends after the write before it"));
         self.gate.finish_sync();
+        self.storage.unsynced.finish_sync();
         self.storage.stats.syncs += 1;
         self.record_latency(LatencyEvent::Sync, now.mono_us.saturating_sub(syncing.start_us), now);
         if self.sync_mode == SyncMode::Always {
@@ -678,6 +656,18 @@ impl ShardEngine {
         }
     }
 
+    /// Publishes the unsynced ranges of a failed pool, once no operation can change the file.
+    #[cold]
+    fn request_repair(&mut self) {
+        let storage = &mut self.storage;
+        if storage.writing.take_if(|it| it.retry_us > 0).is_some_and(|it| it.has_linked_sync) {
+            storage.syncing = None;
+        }
+        if storage.is_idle() {
+            self.shared.integrity.failed_pools.set_unsynced(self.id, || storage.unsynced.take());
+        }
+    }
+
     fn log_disk_full(&self, is_disk_full: bool) {
         if is_disk_full {
             tracing::error!(
@@ -694,7 +684,8 @@ impl ShardEngine {
         if !self.gate.has_failed() {
             tracing::error!(
                 "A {operation} of shard {}'s pool failed: {}. Writes get MISCONF, and so do reads \
-                 of data that was not saved. Check the disk, then restart the server.",
+                 of data that was not saved. If this lasts, check the disk, then restart the \
+                 server.",
                 self.id.0,
                 os_error(code)
             );

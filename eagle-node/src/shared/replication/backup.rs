@@ -11,7 +11,7 @@ pub enum BackupState {
     Starting,
     /// It can be restored, and uploads succeed.
     Ok,
-    /// The last snapshot, upload or write to the spool has failed. It is retried.
+    /// The last snapshot, upload or write to the spool has failed, or no write can be committed.
     Failing,
     /// This node is not a primary. Its primary makes the backup.
     Standby,

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
 use eagle_shard::ShardIntegrity;
 
-use super::missing_keys::MissingKeys;
+use super::{failed_pools::FailedPools, missing_keys::MissingKeys};
 
 /// See the [module](self).
 #[derive(Debug, Default)]
@@ -24,9 +24,12 @@ pub(crate) struct NodeIntegrity {
     pub(crate) is_pool_unlinked: AtomicBool,
     /// The last `SHUTDOWN` had `NOSAVE` or `FORCE`, so it may lose the data of such a pool.
     pub(crate) may_stop_unsaved: AtomicBool,
+    /// A sync of the cluster's state file has failed.
+    pub(crate) has_cluster_file_failed: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
     pub(crate) backup_omits_keys: AtomicBool,
     pub(crate) missing_keys: MissingKeys,
+    pub(crate) failed_pools: FailedPools,
 }
 
 impl NodeIntegrity {

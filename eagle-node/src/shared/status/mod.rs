@@ -3,6 +3,7 @@
 //! The cores publish the damage that they know of in [`integrity`].
 
 pub(crate) mod events;
+pub(crate) mod failed_pools;
 pub(crate) mod integrity;
 pub(crate) mod missing_keys;
 pub(crate) mod oversized;

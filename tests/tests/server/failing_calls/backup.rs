@@ -29,6 +29,8 @@ fn backed_up(trial: &Trial, kind: StoreKind) -> (TrialNode<'_>, String, String) 
         (url, node.variables) = (bucket.url, bucket.variables);
         let port = node.variables.iter().find_map(|(_, it)| it.strip_prefix("http://127.0.0.1:"));
         let port = port.expect("an endpoint on loopback").to_owned();
+        // A name needs a DNS lookup.
+        node.variables.push(("AWS_ENDPOINT_URL".to_owned(), format!("http://localhost:{port}")));
         node.variables.push(("FAILING_CALL_PORT".to_owned(), port));
     }
     node.options = format!("--backup-url {url}");
@@ -55,6 +57,7 @@ pub(super) fn resume(trial: &Trial, kind: StoreKind) {
             })
         });
     });
+    node.await_recovery();
     node.options.clear();
     node.restart();
     let wanted = node.contents().unwrap();
@@ -87,4 +90,17 @@ pub(super) fn restore_if_empty(trial: &Trial) {
     node.wipe();
     node.options += " --restore-if-empty yes";
     check_start(trial, &mut node, &wanted);
+}
+
+#[test]
+fn only_a_link_with_a_name_of_the_backup_must_be_readable() {
+    // A loop is inaccessible to root too.
+    let trial = Trial::new(None);
+    let (mut node, restore, _) = backed_up(&trial, StoreKind::Folder);
+    for (name, is_restored) in [("stray", true), ("1767225599123-9f3a01c2", false)] {
+        std::os::unix::fs::symlink(name, node.path("store").join(name)).unwrap();
+        node.wipe();
+        node.spawn(&restore);
+        assert_eq!(node.await_exit().success(), is_restored);
+    }
 }

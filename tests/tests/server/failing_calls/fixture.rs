@@ -8,12 +8,14 @@ use std::{
     path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
     thread,
+    time::Duration,
 };
 
 use eagle_resp::{RespValue, encode};
 use eagle_tests::{
     cluster::text,
-    failing_call::CallPlan,
+    failing_call::{CallFault, CallPlan},
+    ports::free_ports,
     process::{eagledb_path, send_signal},
     wait::{TIMEOUT, wait_for, wait_until},
 };
@@ -31,6 +33,12 @@ pub(super) struct Trial {
 }
 
 impl Trial {
+    /// A trial outside a sweep, in which the first call of this name fails.
+    pub(super) fn new(call: Option<&str>) -> Self {
+        let fault = call.map(|call| CallFault { call: call.to_owned(), nth: 1, kills: false });
+        Self { plan: CallPlan::new(fault.as_ref()), port: free_ports(3) }
+    }
+
     /// A server that has not started. The fault applies to number 0.
     pub(super) fn node(&self, number: u16, options: &str) -> TrialNode<'_> {
         let node = TrialNode {
@@ -112,16 +120,19 @@ impl TrialNode<'_> {
         assert!(self.try_restart(), "it does not start");
     }
 
-    /// Whether it has exited, or its log demands a restart. After any other fault it must recover.
-    pub(super) fn needs_restart(&mut self) -> bool {
-        let log = self.log();
-        self.exit_status().is_some()
-            || ["then restart the server", "Start the node again"]
-                .iter()
-                .any(|advice| log.contains(advice))
+    /// Waits until all shards sync writes again, or the server has exited with an error.
+    #[track_caller]
+    pub(super) fn await_recovery(&mut self) {
+        let probe = "CLIENT DURABILITY always; MULTI; MSET {a}p 1 {b}p 1 {c}p 1 {d}p 1; \
+                     DEL {a}p {b}p {c}p {d}p; EXEC";
+        self.await_or_exit("writes resume", |node| {
+            thread::sleep(Duration::from_millis(50));
+            node.call(probe).is_ok() && node.reports("persistence", "aof_last_write_status:ok")
+        });
+        assert!(self.exit_status().is_none_or(|status| !status.success()));
     }
 
-    /// Waits for a condition, and restarts the server whenever that is needed.
+    /// Waits for a condition, and restarts the server if it exits. Otherwise it must recover.
     #[track_caller]
     pub(super) fn await_with_restarts(
         &mut self,
@@ -129,7 +140,7 @@ impl TrialNode<'_> {
         mut condition: impl FnMut(&Self) -> bool,
     ) {
         wait_until(what, || {
-            if self.needs_restart() {
+            if self.exit_status().is_some() {
                 self.try_restart();
             }
             condition(self)
@@ -141,14 +152,11 @@ impl TrialNode<'_> {
         wait_until(what, || self.exit_status().is_some() || condition(self));
     }
 
-    /// `None` while it runs. It must not have crashed by itself. Only `tracing-appender` and
-    /// glommio may panic, if they get no thread at the start.
+    /// `None` while it runs. It must not have crashed by itself.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("a child")?;
         assert!(
-            matches!((status.code(), status.signal()), (Some(0..=2), _) | (_, Some(9)))
-                || self.log().contains("failed to spawn")
-                    && !self.log().contains("Ready to accept"),
+            matches!((status.code(), status.signal()), (Some(0..=2), _) | (_, Some(9))),
             "{status}"
         );
         Some(status)

@@ -7,6 +7,7 @@
 mod backup;
 mod fixture;
 mod group;
+mod pools;
 mod standalone;
 
 use std::{env, panic, sync::Mutex, thread};
@@ -25,6 +26,10 @@ use self::{
 /// A name, and a function that panics if the server's behaviour is wrong.
 type Scenario = (&'static str, fn(&Trial));
 
+const FLUSH_IN_EXEC: &str =
+    "MULTI; FLUSHALL; FT.CREATE new SCHEMA n NUMERIC; HSET a n 1; HSET b n 2; EXEC";
+const FLUSH_IN_SCRIPT: &str = "EVAL redis.call('FLUSHDB')redis.call('HSET','a','n',1) 0";
+
 const STANDALONE: &[Scenario] = &[
     ("recover", |trial| standalone::recover(trial, "")),
     ("recover with tiering", |trial| standalone::recover(trial, "--tiering yes --maxmemory 200mb")),
@@ -34,6 +39,8 @@ const STANDALONE: &[Scenario] = &[
     ("stop without pools", |trial| standalone::stop(trial, NO_POOL)),
     ("flush", |trial| command(trial, "", "FLUSHALL")),
     ("flush one shard", |trial| command(trial, "--shards 1", "FLUSHDB")),
+    ("flush in EXEC", |trial| command(trial, "", FLUSH_IN_EXEC)),
+    ("flush in a script", |trial| command(trial, "--shards 1", FLUSH_IN_SCRIPT)),
     ("function", |trial| command(trial, "", &load_function("new"))),
     ("index", |trial| command(trial, "", "FT._CREATEIFNX new SCHEMA t TEXT")),
     ("synced write", |trial| command(trial, "--sync always", "MSET a 1 b 2 c 3 d 4")),
@@ -128,6 +135,13 @@ fn the_calls_that_data_depends_on_may_fail() {
         ("stop without pools", "write data/snapshots/dump.rdb.new", 1, false),
         ("flush", "sync data", 1, true),
         ("flush", "rename data/eagle.search.#.tmp", 1, true),
+        ("flush in EXEC", "sync data", 1, true),
+        ("flush in EXEC", "rename data/eagle.search.#.tmp", 1, true),
+        ("flush in a script", "sync data", 1, true),
+        ("flush in a script", "rename data/eagle.search.#.tmp", 1, true),
+        // The log's thread, after a probe, and that of a DNS lookup.
+        ("recover", "create thread", 2, false),
+        ("restore a bucket", "create thread", 1, false),
         ("function", "sync data", 1, false),
         ("sync replica", "create thread", 2, false),
         ("cold reads", "read data/shard-00.pool", 1, false),

@@ -14,6 +14,7 @@ pub(super) fn check_start(trial: &Trial, node: &mut TrialNode<'_>, wanted: &str)
         node.await_with_restarts("a reply", |node| {
             node.contents().inspect(|found| assert_eq!(found, wanted)).is_ok()
         });
+        node.await_recovery();
     }
     node.restart();
     node.assert_has(wanted);
@@ -67,7 +68,12 @@ pub(super) fn command(trial: &Trial, options: &str, line: &str) {
     let before = node.contents().unwrap();
     let reply = trial.plan.armed(|| node.call(line));
     let seen = node.contents();
-    let is_healthy = node.reports("persistence", "aof_last_write_status:ok");
+    let is_healthy = node.reports("persistence", "aof_last_write_status:ok")
+        && !node.log().contains("pool failed");
+    // The probe syncs the pools, which would hide a reply that has come too early.
+    if reply.is_err() || !is_healthy {
+        node.await_recovery();
+    }
     node.restart();
     let found = node.contents().unwrap();
     node.call(line).unwrap();
@@ -88,6 +94,7 @@ pub(super) fn save(trial: &Trial) {
     fs::write(node.path("data/dump.rdb"), "foreign").unwrap();
     let wanted = node.contents().unwrap();
     trial.plan.armed(|| node.await_with_restarts("a snapshot", |node| node.call("SAVE").is_ok()));
+    node.await_recovery();
     node.kill();
     let mut files = fs::read_dir(node.path("data")).unwrap().map(|entry| entry.unwrap().path());
     assert!(files.any(|path| fs::read(path).is_ok_and(|bytes| bytes == b"foreign")));
@@ -106,7 +113,7 @@ pub(super) fn cold_reads(trial: &Trial) {
     node.restart();
     match trial.plan.armed(|| node.call(&reads.join("; "))) {
         Ok(found) => assert_eq!(found, wanted),
-        Err(error) => wait_until(&error, || node.needs_restart()),
+        Err(error) => node.await_or_exit(&error, |node| node.log().contains("pool failed")),
     }
     node.await_with_restarts("no damage", |node| {
         node.reports("persistence", "eagle_damaged_keys:0")

@@ -1,0 +1,149 @@
+//! Restarts a server whose pool has failed, once the disk works again. Until then it serves reads.
+//!
+//! ```text
+//!  a write or sync fails ─▶ rewrite the unsynced ranges, and sync ─▶ restart
+//!                            └─ an error: again in a second
+//! ```
+//!
+//! After a failed sync, the page cache may have clean pages that the disk lacks. A start would load
+//! them, and later writes would depend on them. So they are read and written again, which also
+//! tests the disk. The log's memory cannot supply them, because it releases written records.
+//!
+//! The kernel may have dropped such a page meanwhile. The file is then as after a power failure,
+//! which only a recovery detects. That is why the shard does not simply resume.
+//!
+//! A failed sync of the cluster's state file needs only the restart, which reads it from the disk.
+
+use std::{
+    fs::{self, File, Metadata},
+    io::{self, Read as _, Seek as _, SeekFrom},
+    ops::Range,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    datadir::pools::Pool,
+    file_ops,
+    os::{start_error::StartError, threads::spawn_named},
+    shared::{SharedState, shutdown::RestartReason},
+};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The bytes that are rewritten at once.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// A primary waits this many node timeouts for a replica to take over.
+const FAILOVER_TIMEOUTS: u32 = 3;
+
+/// See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct PoolRepair {
+    /// The path of each shard's pool, and the device and inode of the file that its core uses.
+    files: Vec<(PathBuf, (u64, u64))>,
+    has_started: bool,
+}
+
+impl PoolRepair {
+    pub(super) fn new(pools: &[Option<Pool>]) -> Result<Self, StartError> {
+        let identify = |pool: &Pool| match pool.growth_file.metadata() {
+            Ok(found) => Ok((pool.file.path().to_owned(), identity(&found))),
+            Err(error) => Err(file_ops::with_path(&error, "examine", pool.file.path())),
+        };
+        let files = pools.iter().flatten().map(identify).collect::<io::Result<_>>();
+        Ok(Self { files: files.map_err(StartError::File)?, has_started: false })
+    }
+
+    /// Starts the repair's thread after a failure. Call it periodically.
+    pub(super) fn poll(&mut self, shared: &Arc<SharedState>) {
+        let has_failed = shared.integrity.failed_pools.count() > 0
+            || shared.integrity.has_cluster_file_failed.load(Ordering::Acquire);
+        // Without pools, a restart would lose the data.
+        if has_failed && !self.has_started && !self.files.is_empty() {
+            let (repair, shared) = (self.clone(), Arc::clone(shared));
+            self.has_started = spawn_named("pool-repair", move || repair.run(&shared)).is_ok();
+        }
+    }
+
+    fn run(&self, shared: &SharedState) {
+        let (since, mut last_error) = (Instant::now(), String::new());
+        loop {
+            let rewritten = self.rewrite_all(shared);
+            // Other pools on that disk may be about to fail too.
+            thread::sleep(RETRY_DELAY);
+            match rewritten.and_then(|count| self.check_paths().map(|()| count)) {
+                Ok(count) if count < shared.integrity.failed_pools.count() => {}
+                Ok(_) if awaits_failover(shared, since) => {}
+                Ok(_) => break,
+                Err(error) if error.to_string() == last_error => {}
+                Err(error) => {
+                    tracing::warn!("The pools are still not usable: {error}");
+                    last_error = error.to_string();
+                }
+            }
+        }
+        tracing::warn!("The pools are usable after the disk error");
+        shared.restart.get_or_init(|| RestartReason::Storage);
+    }
+
+    /// Returns the number of pools.
+    fn rewrite_all(&self, shared: &SharedState) -> io::Result<usize> {
+        self.check_paths()?;
+        let (failed, faults) = (shared.integrity.failed_pools.unsynced(), &shared.faults);
+        for (core, ranges) in &failed {
+            if let Some(code) = faults.write_error(*core).or(faults.sync_error(*core)) {
+                return Err(io::Error::from_raw_os_error(code));
+            }
+            let path = &self.files[core.index()].0;
+            let file = File::options().read(true).write(true).open(path);
+            file.and_then(|file| rewrite(&file, ranges))
+                .map_err(|error| file_ops::with_path(&error, "write", path))?;
+        }
+        Ok(failed.len())
+    }
+
+    /// A restart would lose the data of a pool that was deleted or replaced.
+    fn check_paths(&self) -> io::Result<()> {
+        for (path, own) in &self.files {
+            let found =
+                fs::metadata(path).map_err(|error| file_ops::with_path(&error, "find", path))?;
+            if identity(&found) != *own {
+                return Err(io::Error::other(format!("{} is another file", path.display())));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn identity(file: &Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
+}
+
+/// Whether a replica may still take over. It has the writes that this disk may have lost.
+fn awaits_failover(shared: &SharedState, since: Instant) -> bool {
+    let config = shared.config().1;
+    let timeout = Duration::from_millis(config.cluster.node_timeout_ms);
+    config.cluster.has_control_plane()
+        && config.replica.is_primary()
+        && shared.replicas.acking_replicas() > 0
+        && since.elapsed() < timeout.saturating_mul(FAILOVER_TIMEOUTS)
+}
+
+/// Makes durable what a reader of these ranges sees now.
+fn rewrite(mut file: &File, ranges: &[Range<u64>]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    for range in ranges {
+        for start in range.clone().step_by(CHUNK_BYTES as usize) {
+            let len = CHUNK_BYTES.min(range.end - start);
+            bytes.clear();
+            file.seek(SeekFrom::Start(start))?;
+            file.take(len).read_to_end(&mut bytes)?;
+            // A failed write may not have extended the file.
+            bytes.resize(len as usize, 0);
+            file.write_all_at(&bytes, start)?;
+        }
+    }
+    file.sync_data()
+}

@@ -1,0 +1,77 @@
+//! How a running server gets over a failed write or sync of a pool.
+
+use std::fs;
+
+use eagle_tests::wait::wait_until;
+
+use super::fixture::Trial;
+
+const WRITE: &str = "MSET a 1 b 2 c 3 d 4";
+
+#[test]
+fn no_client_notices_one_failed_write() {
+    // The next start is without the stage, so the pool itself must have the bytes.
+    let trial = Trial::new(Some("write data/shard-00.pool"));
+    let mut node = trial.filled_node(0, "--shards 1");
+    node.call("WAITAOF 1 0 0").unwrap();
+    trial.plan.armed(|| node.call(&format!("CLIENT DURABILITY always; {WRITE}"))).unwrap();
+    assert!(trial.plan.has_fired());
+    node.kill();
+    fs::remove_file(node.path("data/shard-00.stage")).unwrap();
+    node.restart();
+    assert_eq!(node.call("MGET a b c d").unwrap(), "1 2 3 4");
+}
+
+#[test]
+fn a_server_restarts_once_it_has_rewritten_its_own_pools() {
+    // The backup is failing meanwhile. The repair waits for the disk, then for a pool that was
+    // moved, and then its own write fails once.
+    let trial = Trial::new(Some("write data/shard-01.pool"));
+    let mut node = trial.node(0, "");
+    node.options = format!("--backup-url {}", node.path("store").display());
+    node.restart();
+    let await_backup = |state| {
+        wait_until(state, || node.reports("persistence", &format!("eagle_backup_state:{state}")));
+    };
+    let await_log = |text| wait_until(text, || node.log().contains(text));
+    await_backup("ok");
+    node.call(WRITE).unwrap();
+    node.call("DEBUG STORAGE FAIL-SYNC 5 1").unwrap();
+    node.call(&format!("CLIENT DURABILITY always; {WRITE}")).unwrap_err();
+    await_backup("failing");
+    await_log("not usable: Input/output error");
+    let (pool, moved) = (node.path("data/shard-00.pool"), node.path("moved"));
+    fs::rename(&pool, &moved).unwrap();
+    node.call("DEBUG STORAGE OFF").unwrap();
+    await_log("not usable: cannot find");
+    trial.plan.armed(|| {
+        fs::rename(&moved, &pool).unwrap();
+        await_log("not usable: cannot write");
+    });
+    await_backup("ok");
+    node.await_recovery();
+    assert_eq!(node.call("MGET a b c d").unwrap(), "1 2 3 4");
+}
+
+#[test]
+fn a_flush_does_not_wait_for_a_failed_shard() {
+    // The healthy shard's part follows a transaction that the other shard will never sync.
+    let trial = Trial::new(None);
+    let node = trial.filled_node(0, "--sync no");
+    node.call(&format!("{WRITE}; DEBUG STORAGE FAIL-SYNC 5 1")).unwrap();
+    node.call("FLUSHALL").unwrap_err();
+    assert!(node.call(WRITE).unwrap_err().contains("MISCONF"));
+}
+
+#[test]
+fn a_member_restarts_after_a_failed_sync_of_its_cluster_state() {
+    // It then accepts changes again.
+    let trial = Trial::new(Some("sync data/nodes.conf"));
+    let bus = trial.port + 1;
+    let mut node = trial.node(0, &format!("--shards 1 --cluster-enabled yes --cluster-port {bus}"));
+    node.restart();
+    node.call("CLUSTER ADDSLOTS 0").unwrap();
+    trial.plan.armed(|| node.call("CLUSTER ADDSLOTS 1")).unwrap_err();
+    wait_until("the restart", || node.log().contains("The server restarts itself"));
+    wait_until("a change", || node.call("CLUSTER ADDSLOTS 2").is_ok());
+}
