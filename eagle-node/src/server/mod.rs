@@ -303,10 +303,9 @@ impl ServerNode {
             start_services(&shared, loopback, cluster, &shutdown, &waker, (saved_backlog, resume))
                 .map_err(|error| StartError::System { operation: "start a thread", error })?;
         let addresses = listeners.addresses();
-        let listeners = Arc::new(RcuCell::new(Arc::new(listeners)));
         let handles = NodeHandles {
             shared,
-            listeners,
+            listeners: Arc::new(RcuCell::new(Arc::new(listeners))),
             clock,
             cores,
             io_backend,
