@@ -535,6 +535,11 @@ impl Log {
         self.extents.get(id)
     }
 
+    /// The sequence number that the next extent gets when it is opened.
+    pub const fn next_sequence(&self) -> u64 {
+        self.extents.next_sequence()
+    }
+
     /// Every extent that holds records. A run appears once, as its first extent.
     pub fn extents(&self) -> impl Iterator<Item = (ExtentId, &Extent)> {
         self.extents.iter()

@@ -112,7 +112,7 @@ pub(crate) struct AgingPass {
     /// When the next pass begins.
     next_pass: UnixMs,
     /// Whether this pass resets all stamps, because their meaning has changed.
-    reset: bool,
+    pub(crate) reset: bool,
 }
 
 impl AgingPass {
@@ -232,7 +232,7 @@ impl Shard {
     /// Returns the budget used. A *segment* is a group of buckets of the hash index. The same pass
     /// finds hashes with expiring fields.
     pub(crate) fn age_access_stamps(&mut self, records: usize) -> usize {
-        let clock = self.idle_clock;
+        let (clock, stamp_time) = (self.idle_clock, self.access_clock());
         if clock < self.access_aging.next_pass {
             return 0;
         }
@@ -245,9 +245,9 @@ impl Shard {
                 break;
             };
             let metric = self.evictor.metric();
-            let reset_stamp = aging.reset.then(|| metric.initial_stamp(clock));
+            let reset_stamp = aging.reset.then(|| metric.initial_stamp(stamp_time));
             let aged_stamp = |aged_stamp: u16| {
-                reset_stamp.unwrap_or_else(|| metric.age_stamp(aged_stamp, clock))
+                reset_stamp.unwrap_or_else(|| metric.age_stamp(aged_stamp, stamp_time))
             };
             let db = DbId(aging.db);
             let change = |entry: IndexEntry| {

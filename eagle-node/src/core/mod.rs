@@ -384,7 +384,12 @@ impl Core {
     /// Once one core has served a request, no other may reply `-LOADING`, not even an idle one.
     #[inline]
     fn check_end_of_loading(&mut self, now: TurnTime) {
-        if self.engine.is_node_loading() && !self.shared.loading.is_loading() {
+        if !self.engine.is_node_loading() {
+            return;
+        }
+        if !self.shared.loading.are_pools_loaded() {
+            self.engine.shard.hold_access_clock(now.unix);
+        } else if !self.shared.loading.is_loading() {
             hold::release(self, now);
             self.refresh_node_state();
         }

@@ -30,6 +30,7 @@ mod hash;
 pub(crate) mod image;
 mod rebuild;
 mod resize;
+mod saved_stamps;
 mod segment;
 mod share;
 mod slots;
@@ -42,6 +43,7 @@ use std::{cell::RefCell, ops::ControlFlow};
 pub use cursor::{CURSOR_BITS, DashCursor};
 pub use hash::{HashedKey, KeyHash};
 pub use image::ImageLoader;
+pub(crate) use saved_stamps::SavedStamps;
 pub use word::{ACCESS_BITS, IndexEntry, OFFSET_BITS, TAG_BITS};
 
 use bucket::{BUCKET_ENTRIES, Bucket, EntrySet};

@@ -2,7 +2,7 @@
 //!
 //! A value may have *dependent records* besides its key's: the *chunks* of a large string, the
 //! *elements* of a large collection, or the *body* and the *patches* of another value. An entry's
-//! *access stamp* is its LRU time or LFU count, taken from `idle_clock`, a clock that never goes
+//! *access stamp* is its LRU time or LFU count, taken from `access_clock`, a clock that never goes
 //! back.
 //!
 //! This is the API of command handlers. [`Shard::find`] looks up a key and never returns an expired
@@ -224,7 +224,7 @@ impl Shard {
         }
         let stamp = self.evictor.metric().on_access(
             found.entry.access_stamp(),
-            self.idle_clock,
+            self.access_clock(),
             &mut self.rng,
         );
         if found.entry.access_stamp() == stamp {
@@ -239,7 +239,7 @@ impl Shard {
     /// tracks it.
     pub fn set_access_info(&mut self, db: DbId, key: KeyRef<'_>, access: AccessInfo) {
         self.buffered_write.iter_mut().for_each(|write| write.access_info = Some(access));
-        if let Some(stamp) = self.evictor.metric().import_stamp(access, self.idle_clock) {
+        if let Some(stamp) = self.evictor.metric().import_stamp(access, self.access_clock()) {
             let found = self.find_after_reserve(db, key);
             let entry = found.entry.with_access_stamp(stamp);
             self.databases[usize::from(db.0)].key_index.set_access_stamp(found.pos, entry);
@@ -300,7 +300,7 @@ impl Shard {
     pub fn idle_ms(&self, found: FoundKey) -> Option<u64> {
         match self.evictor.metric() {
             AccessMetric::Lru => Some(
-                access_time::reported_idle_seconds(found.entry.access_stamp(), self.idle_clock)
+                access_time::reported_idle_seconds(found.entry.access_stamp(), self.access_clock())
                     * 1000,
             ),
             AccessMetric::Lfu { .. } => None,
@@ -314,7 +314,7 @@ impl Shard {
             AccessMetric::Lru => None,
             AccessMetric::Lfu { decay_minutes, .. } => Some(access_time::decayed_count(
                 found.entry.access_stamp(),
-                self.idle_clock,
+                self.access_clock(),
                 decay_minutes,
             )),
         }
@@ -564,7 +564,7 @@ impl Shard {
         expiry: Option<UnixMs>,
     ) {
         let entry = entry
-            .with_access_stamp(self.evictor.metric().initial_stamp(self.idle_clock))
+            .with_access_stamp(self.evictor.metric().initial_stamp(self.access_clock()))
             .with_expiry(expiry.is_some());
         let (log, seed) = (&self.log, self.config.seed);
         let rehash = |entry| Some(KeyHash::of(seed, log.try_read(offset_of(entry))?.key()));
@@ -590,7 +590,7 @@ impl Shard {
         let metric = self.evictor.metric();
         let touches = self.exec_options.records_access;
         let stamp = if touches {
-            metric.on_access(found.entry.access_stamp(), self.idle_clock, &mut self.rng)
+            metric.on_access(found.entry.access_stamp(), self.access_clock(), &mut self.rng)
         } else {
             found.entry.access_stamp()
         };
@@ -657,7 +657,7 @@ impl Shard {
 
     /// Whether a value has no dependent records.
     #[inline]
-    fn is_single_record(&self, found: FoundKey) -> bool {
+    pub(crate) fn is_single_record(&self, found: FoundKey) -> bool {
         match found.value_type() {
             ValueType::String => true,
             ValueType::SplitString | ValueType::LargeString => false,

@@ -72,7 +72,7 @@ pub(crate) enum AccessMetric {
     },
 }
 
-/// A key's LRU or LFU information, as supplied by another server.
+/// A key's LRU or LFU information, as servers exchange it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessInfo {
     /// Idle time in seconds.
@@ -91,6 +91,24 @@ impl AccessMetric {
                 Some(lfu_stamp(epoch(now, decay_minutes), count))
             }
             _ => None,
+        }
+    }
+
+    /// The inverse of that.
+    pub(crate) fn export_stamp(self, stamp: u16, now: UnixMs) -> AccessInfo {
+        match self {
+            Self::Lru => AccessInfo::IdleSeconds(idle_seconds(stamp, now)),
+            Self::Lfu { decay_minutes, .. } => {
+                AccessInfo::LfuCount(decayed_count(stamp, now, decay_minutes))
+            }
+        }
+    }
+
+    /// Stamps get colder only at multiples of this time, in milliseconds.
+    pub(crate) fn tick_ms(self) -> u64 {
+        match self {
+            Self::Lru => 1000,
+            Self::Lfu { decay_minutes, .. } => u64::from(decay_minutes.max(1)) * 60_000,
         }
     }
 

@@ -13,27 +13,29 @@
 //! A candidate is checked again before eviction. If it has moved, been deleted or been accessed
 //! since, it is dropped from the list. Some keys are *exempt* from eviction: those that are
 //! *locked*, because a crash may still roll back their last write, and *foreign* ones, in slots
-//! that another shard owns. Idle times use `idle_clock`, which never goes back.
+//! that another shard owns. Idle times use [`access_clock`].
 //!
 //! # Eviction during compaction
 //!
-//! With a persistent log, evicting keys one by one leaves dead records all over the log. Space is
+//! Evicting keys one by one leaves dead records all over the log, with or without a pool. Space is
 //! reused only in whole *extents*, the fixed-size pieces of the log, so each must be compacted out
 //! of its extent. So eviction is done as part of compaction, as in Segcache (NSDI 2021): the
-//! compactor *walks* (scans the records of) the extent with the most cold keys, moves the warm ones
-//! and drops the others ([`crate::persistence::tombstones`]). The coldness threshold comes from a
-//! sample taken before the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are
-//! evictable, or while no extent is synced.
+//! compactor *walks* (scans the records of) a mostly cold extent ([`extent_clock`]), moves the warm
+//! keys and drops the others ([`crate::persistence::tombstones`]). The coldness threshold comes
+//! from a sample taken before the walk ([`EvictThreshold`]). Keys are evicted one by one only if
+//! few are evictable, or while their extents are open or not synced.
 
+pub(crate) mod access_clock;
 mod cold;
+mod extent_clock;
 pub(crate) mod rating;
 
 use std::cmp::Reverse;
 
-use eagle_pmem::ExtentId;
+use eagle_pmem::{ExtentId, Record};
 use smallvec::SmallVec;
 
-use super::access_time::AccessMetric;
+use super::{access_time::AccessMetric, limit::EVICTION_WORK};
 use crate::{
     background::AgingPass,
     call::{DbId, UnixMs},
@@ -64,17 +66,22 @@ const THRESHOLD_KEYS: usize = 256;
 /// How long a threshold stays valid, in milliseconds. Coldness is measured in seconds.
 const THRESHOLD_TTL_MS: u64 = 500;
 
+/// A step that has freed so many bytes evicts no further value that may be large.
+const STEP_BYTES_MAX: u64 = 64 << 10;
+
 /// The coldness from which a compaction walk evicts keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EvictThreshold {
     policy: EvictPolicy,
     coldness: u64,
     sampled_at: UnixMs,
+    /// The log's live bytes when the current step began.
+    live_bytes_before: u64,
 }
 
 impl EvictThreshold {
     /// Whether the threshold is still valid.
-    pub(crate) fn is_valid(&self, now: UnixMs) -> bool {
+    fn is_valid(&self, now: UnixMs) -> bool {
         now.0.saturating_sub(self.sampled_at.0) < THRESHOLD_TTL_MS
     }
 }
@@ -172,6 +179,11 @@ pub(crate) struct KeyEvictor {
     /// The last search for a victim found only keys in slots of other nodes.
     found_only_foreign: bool,
     rating: rating::RatingState,
+    extent_clock: extent_clock::ExtentClock,
+    /// How far the clock of access stamps is ahead of `idle_clock`; wraps around.
+    clock_offset_ms: u64,
+    /// That clock in the checkpoint or snapshot from which the index was restored.
+    restored_clock: Option<access_clock::SavedAccessClock>,
 }
 
 impl KeyEvictor {
@@ -202,9 +214,12 @@ impl Shard {
         let metric = config.metric();
         let needs_reset =
             std::mem::discriminant(&metric) != std::mem::discriminant(&self.evictor.metric);
-        if config != self.evictor.config {
-            let rating = std::mem::take(&mut self.evictor.rating);
-            self.evictor = KeyEvictor { config, metric, rating, ..KeyEvictor::default() };
+        if config != self.evictor.config || metric != self.evictor.metric {
+            let time = self.access_clock();
+            let KeyEvictor { rating, restored_clock, .. } = std::mem::take(&mut self.evictor);
+            self.evictor =
+                KeyEvictor { config, metric, rating, restored_clock, ..KeyEvictor::default() };
+            self.set_access_clock(time);
         }
         if needs_reset {
             // Restarts the background pass over all access stamps, in the mode that resets them.
@@ -250,11 +265,13 @@ impl Shard {
     /// Whether compaction walks evict keys: if compaction is needed anyway and many keys are
     /// evictable.
     pub(crate) fn evicts_during_compaction(&self) -> bool {
-        let Some(policy) =
-            self.evictor.config.active_policy().filter(|_| !self.config.is_memory_only)
-        else {
+        let Some(policy) = self.evictor.config.active_policy() else {
             return false;
         };
+        if self.config.is_memory_only && self.log.compaction_skips_pinned() {
+            // A snapshot keeps the extents in memory, so the copies would only add to it.
+            return false;
+        }
         if policy.order == EvictionOrder::Ttl && self.log.has_cold_data() {
             // A threshold would take hundreds of reads.
             return false;
@@ -265,11 +282,14 @@ impl Shard {
                 >= count(|database| database.key_index.len())
     }
 
-    /// Samples keys to compute the eviction threshold and the extent with the most victims. `None`
-    /// if no key is evictable.
-    pub(crate) fn sample_threshold(&mut self) -> Option<(EvictThreshold, Option<ExtentId>)> {
-        let policy = self.evictor.config.active_policy().filter(|_| self.can_evict_now())?;
-        let mut seen: Vec<(u64, Reverse<u64>, ExtentId)> = Vec::with_capacity(THRESHOLD_KEYS);
+    /// Samples keys to compute the eviction threshold, and suggests the extent in which the sampled
+    /// victims have the most bytes. `None` if no sampled key is evictable.
+    fn sample_threshold(
+        &mut self,
+        policy: EvictPolicy,
+    ) -> Option<(EvictThreshold, Option<ExtentId>)> {
+        let has_exempt = !self.eviction_exempt_keys.is_empty() || self.foreign_slots.is_some();
+        let mut seen = Vec::with_capacity(THRESHOLD_KEYS);
         for _ in 0..THRESHOLD_BUCKETS {
             let db = self.random_database(policy);
             let mut rng = self.rng.fork();
@@ -277,44 +297,54 @@ impl Shard {
             for (_, entry) in candidates(entries, policy, self.evictor.config.samples) {
                 let extent = self.log.extent_of(offset_of(entry));
                 // On a tie, older keys are evicted first.
-                let age = Reverse(self.log.extent(extent).sequence());
-                seen.push((self.coldness(policy.order, entry), age, extent));
+                let (coldness, sequence) = match policy.order {
+                    EvictionOrder::Random => (0, self.rng.u64(..)),
+                    order => (self.coldness(order, entry), self.log.extent(extent).sequence()),
+                };
+                seen.push((Reverse(coldness), sequence, offset_of(entry)));
             }
         }
-        let sampled_at = self.idle_clock;
-        if policy.order == EvictionOrder::Random {
-            // Extents are chosen uniformly, so every key is equally likely to be evicted.
-            let mut extents: Vec<ExtentId> = seen.into_iter().map(|(.., extent)| extent).collect();
-            extents.retain(|extent| self.log.can_walk(*extent));
-            extents.sort_unstable();
-            extents.dedup();
-            return Some((
-                EvictThreshold { policy, coldness: 0, sampled_at },
-                self.rng.choice(extents),
-            ));
-        }
-        seen.sort_unstable_by(|one, other| other.cmp(one));
         // Evict one key per `maxmemory-samples` sampled, as Redis does.
-        seen.truncate((seen.len() / self.evictor.config.samples.max(2)).max(1));
-        let coldness = seen.last()?.0;
-        let votes = |extent: ExtentId| seen.iter().filter(|(.., other)| *other == extent).count();
-        let extents =
-            seen.iter().map(|(.., extent)| *extent).filter(|extent| self.log.can_walk(*extent));
-        // `max_by_key` returns the last maximum, so iterate from youngest to oldest.
-        let victim = extents.rev().max_by_key(|extent| votes(*extent));
-        Some((EvictThreshold { policy, coldness, sampled_at }, victim))
+        let count = (seen.len() / self.evictor.config.samples.max(2)).max(1);
+        let last = count.min(seen.len()).checked_sub(1)?;
+        let (Reverse(coldness), ..) = *seen.select_nth_unstable(last).1;
+        let mut votes = SmallVec::<[(ExtentId, u64, Reverse<u64>); 64]>::new();
+        for &(_, sequence, offset) in &seen[..count] {
+            let is_exempt = |record: Record<'_>| self.is_exempt_from_eviction(record.key());
+            if has_exempt && self.log.try_read(offset).is_some_and(is_exempt) {
+                continue;
+            }
+            let (extent, bytes) = (self.log.extent_of(offset), self.log.mean_record_bytes(offset));
+            match votes.iter_mut().find(|vote| vote.0 == extent) {
+                Some(vote) => vote.1 += bytes,
+                None => votes.push((extent, bytes, Reverse(sequence))),
+            }
+        }
+        let walkable = votes.into_iter().filter(|vote| self.log.can_walk(vote.0));
+        let suggested = walkable.max_by_key(|&(_, bytes, age)| (bytes, age)).map(|vote| vote.0);
+        let sampled_at = self.idle_clock;
+        Some((EvictThreshold { policy, coldness, sampled_at, live_bytes_before: 0 }, suggested))
     }
 
     /// Whether a walk evicts the key of this entry.
+    #[inline]
     pub(crate) fn should_evict(&mut self, threshold: EvictThreshold, entry: IndexEntry) -> bool {
-        let is_evictable = entry.has_expiry() || !threshold.policy.volatile;
-        is_evictable
-            && !self.evictor.config.is_suspended
+        self.is_beyond(threshold, entry)
+            && (threshold.policy.order != EvictionOrder::Random || self.rng.bool())
+    }
+
+    /// Whether the key of this entry is evictable, and at least as cold as the threshold.
+    fn is_beyond(&self, threshold: EvictThreshold, entry: IndexEntry) -> bool {
+        (entry.has_expiry() || !threshold.policy.volatile)
+            && self.coldness(threshold.policy.order, entry) >= threshold.coldness
             && !self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key())
-            && match threshold.policy.order {
-                EvictionOrder::Random => self.rng.bool(),
-                order => self.coldness(order, entry) >= threshold.coldness,
-            }
+    }
+
+    /// Whether the step must end before it evicts a value of several records. Their keys may be
+    /// adjacent, so a few records could stand for most of the data.
+    pub(crate) fn has_evicted_enough(&self, threshold: EvictThreshold) -> bool {
+        !self.lazy_free.is_empty()
+            || self.log.usage().bytes_live + STEP_BYTES_MAX <= threshold.live_bytes_before
     }
 
     /// Evicts a key. Returns false if none is evictable, or there is no space for its tombstone.
@@ -382,7 +412,7 @@ impl Shard {
                 let expiry = self.log.read(offset_of(entry)).expiry();
                 UnixMs::MAX.0 - expiry.unwrap_or(UnixMs::MAX.0).min(UnixMs::MAX.0)
             }
-            _ => self.evictor.metric.coldness(entry.access_stamp(), self.idle_clock),
+            _ => self.evictor.metric.coldness(entry.access_stamp(), self.access_clock()),
         }
     }
 

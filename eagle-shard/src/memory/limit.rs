@@ -66,7 +66,7 @@ const WORK_EXCESS_FACTOR: usize = 4;
 /// Maximum extra budget when it is exceeded by more than [`LAG_EXCESS_DIVISOR`].
 const WORK_EXTRA_MAX: usize = 1 << 16;
 /// Budget cost of evicting one key, in records examined by the compactor.
-const EVICTION_WORK: usize = 8;
+pub(super) const EVICTION_WORK: usize = 8;
 
 /// A shard's view of the memory limit.
 #[derive(Clone, Copy, Debug, Default)]

@@ -12,6 +12,7 @@
 //!  BLOCK_SEGMENT  table id (a database, the patch table, or a collection), a segment of its index
 //!  BLOCK_ORDERED_LEAF    a leaf of the ordered index of a collection (`value::tree::image`)
 //!  BLOCK_LOOSE_COUNTS    a list or stream: id, number of unpacked items at each end
+//!  BLOCK_ACCESS_CLOCK    the clock and the metric of the index's LRU or LFU stamps
 //!  BLOCKS_STRING         a large string: id, offsets of its chunks, hash of each chunk
 //!                 the same for each level of patches that any of its chunks has
 //!  BLOCK_DEAD_RECORDS    offsets of dead records that are not yet counted as dead
@@ -41,6 +42,7 @@ use crate::{
     compact_sort::CompactSort,
     dash::{Dash, ImageLoader, IndexEntry, image::BLOCK_SEGMENT},
     keyspace::{flush::LazyFreeItem, offset_of},
+    memory::evict::access_clock::SavedAccessClock,
     persistence::replay::ValueChanges,
     shard::Shard,
     value::{
@@ -61,6 +63,9 @@ pub(crate) const BLOCKS_STRING: [u8; LEVELS] =
 const BLOCK_DEAD_RECORDS: u8 = 5;
 pub(crate) const BLOCK_ORDERED_LEAF: u8 = 6;
 pub(crate) const BLOCK_LOOSE_COUNTS: u8 = 8;
+/// Release 0.3.0 rejects a checkpoint with an unknown kind of block. It reads this one as the
+/// counts of a list that does not exist.
+const BLOCK_ACCESS_CLOCK: u8 = BLOCK_LOOSE_COUNTS;
 /// Only in the index of a snapshot: the position of the log at its cut.
 pub(super) const BLOCK_CUT: u8 = 11;
 
@@ -91,6 +96,7 @@ pub(crate) struct CheckpointIndex {
     patches: Dash,
     strings: Vec<CheckpointString>,
     dead: Vec<u64>,
+    access_clock: Option<SavedAccessClock>,
 }
 
 /// The offsets and hashes of a large string's chunks, or of their patches.
@@ -178,6 +184,7 @@ impl Shard {
         for block in self.collections.loose_counts_blocks() {
             to.add_block(BLOCK_LOOSE_COUNTS, &[&block])?;
         }
+        to.add_block(BLOCK_ACCESS_CLOCK, &[&u64s_to_bytes(&self.save_access_clock().to_words())])?;
         self.large_strings.write_blocks(|kind, payload| to.add_block(kind, payload))?;
         let orphan = self.may_have_orphans().then_some(HAS_ORPHANS);
         let dead: Vec<u64> = self.lazy_free.offsets().map(PoolOffset::raw).chain(orphan).collect();
@@ -213,12 +220,18 @@ impl Shard {
         let mut changes = ValueChanges::new(loaded.collection_id_max, !loaded.dead.is_empty());
         self.was_restored_from_checkpoint = true;
         self.collection_id_max = loaded.collection_id_max;
+        self.restore_access_clock(loaded.access_clock);
+        let saves_stamps = !stale.is_empty() && loaded.access_clock.is_some_and(|it| it.is_used);
         let log = &self.log;
         let fresh =
             |offset: Option<PoolOffset>| offset.filter(|offset| !log.is_stale(stale, *offset));
         self.swap_record = fresh(loaded.swap_record);
         self.databases.ensure_allocated(loaded.databases.len());
         for (own, mut database) in self.databases.iter_mut().zip(loaded.databases) {
+            if saves_stamps {
+                let is_stale = |entry| log.is_stale(stale, offset_of(entry));
+                changes.stale_stamps.push(database.key_index.save_stamps(is_stale));
+            }
             let mut expires = database.expiring_keys;
             remove_stale(&mut database.key_index, log, stale, |entry| {
                 expires = expires.saturating_sub(entry.has_expiry().into());
@@ -276,6 +289,7 @@ impl Shard {
             self.collections.restore(id, self.config.seed, key_index);
         }
         self.patches.restore(loaded.patches);
+        self.restore_access_clock(loaded.access_clock);
         for CheckpointString { id, level, offsets, hashes } in loaded.strings {
             self.large_strings.restore(id, level, offsets, hashes);
         }
@@ -335,10 +349,7 @@ impl CheckpointIndex {
                 (BLOCK_ORDERED_LEAF, Some(_)) => {
                     TreeImageLoader::add(&mut ordered_indexes, payload)?;
                 }
-                (BLOCK_LOOSE_COUNTS, Some(loaded)) => {
-                    let [id, first, last] = bytes_to_u64s(payload)?.try_into().ok()?;
-                    loaded.loose_counts.insert(id, [first.try_into().ok()?, last.try_into().ok()?]);
-                }
+                (BLOCK_LOOSE_COUNTS, Some(loaded)) => loaded.add_counts_or_clock(payload)?,
                 (BLOCK_DEAD_RECORDS, Some(loaded)) => loaded.dead = bytes_to_u64s(payload)?,
                 _ => return None,
             }
@@ -362,6 +373,17 @@ impl CheckpointIndex {
         let is_complete =
             loaded.databases.iter().all(|database| database.key_index.len() == database.len);
         is_complete.then_some((log, loaded))
+    }
+
+    fn add_counts_or_clock(&mut self, payload: &[u8]) -> Option<()> {
+        let [id, first, last] = bytes_to_u64s(payload)?.try_into().ok()?;
+        let counts = [first.try_into().ok()?, last.try_into().ok()?];
+        if let Some(clock) = SavedAccessClock::from_words([id, first, last]) {
+            self.access_clock = Some(clock);
+        } else {
+            self.loose_counts.insert(id, counts);
+        }
+        Some(())
     }
 
     fn from_shard_block(words: &[u64], seed: u64, databases: u16) -> Option<Self> {
@@ -394,6 +416,7 @@ impl CheckpointIndex {
             patches: Dash::new(),
             strings: Vec::new(),
             dead: Vec::new(),
+            access_clock: None,
         })
     }
 }

@@ -139,8 +139,6 @@ pub(crate) struct LogCompactor {
     failed_searches: [Option<u64>; 2],
     /// Selects the keys to evict while the walk frees space.
     evict_threshold: Option<EvictThreshold>,
-    /// The most recently sampled threshold.
-    last_evict_threshold: Option<EvictThreshold>,
     /// [`Debt::Compaction`] at the start of the last write command.
     pub(crate) debt_before: u64,
     /// When a slice last saw an append.
@@ -459,21 +457,14 @@ impl Shard {
     /// The same, but also evicts cold keys. `None` if no key can be evicted or no extent can be
     /// walked.
     fn reclaim_evicting(&mut self, records: usize) -> Option<usize> {
-        let cached = self.compactor.last_evict_threshold.filter(|threshold| {
-            self.compactor.walk.is_some() && threshold.is_valid(self.idle_clock)
-        });
-        let threshold = match cached {
-            Some(threshold) => threshold,
-            None => {
-                let (threshold, victim) = self.sample_threshold()?;
-                if self.compactor.walk.is_none() {
-                    self.start_walk(victim?);
-                }
-                threshold
-            }
-        };
-        (self.compactor.evict_threshold, self.compactor.last_evict_threshold) =
-            (Some(threshold), Some(threshold));
+        let threshold = self.begin_eviction_step()?;
+        if self.compactor.walk.is_none() {
+            let ControlFlow::Break(victim) = self.search_victim_extent(threshold, records) else {
+                return Some(0);
+            };
+            self.start_walk(victim?);
+        }
+        self.compactor.evict_threshold = Some(threshold);
         self.continue_walk(records, ReclaimUrgency::Evicting)
     }
 

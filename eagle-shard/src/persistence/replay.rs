@@ -22,6 +22,7 @@ mod damaged;
 mod orphan_search;
 mod orphans;
 mod read_ahead;
+mod stamps;
 
 use std::{collections::HashMap, io};
 
@@ -39,6 +40,7 @@ use crate::{
     call::UnixMs,
     dash::{Dash, HashedKey, IndexEntry, KeyHash, LookupHint},
     keyspace::offset_of,
+    memory::access_time::AccessMetric,
     shard::{Shard, ShardConfig},
     value::{
         ValueType,
@@ -333,6 +335,7 @@ impl Shard {
         let Some(mut replay) = self.replay.take() else {
             return Ok(());
         };
+        self.hold_access_clock(now);
         let batch_len =
             if self.log.has_random_reads() { DISK_BATCH_RECORDS } else { BATCH_RECORDS };
         let (mut left, mut batch) = (records, Vec::with_capacity(batch_len));
@@ -409,16 +412,16 @@ impl Shard {
 
     fn apply_record(&mut self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
         replay.format_version = replay.format_version.max(replayed.format_version);
+        let clock = (self.evictor.metric(), self.access_clock());
         match replayed.owner {
             RecordOwner::Database(db) => {
-                let stamp = self.evictor.metric().initial_stamp(self.idle_clock);
                 let database = &mut self.databases[db];
                 replay.has_heads |= replayed.is_head;
                 let target = ReplayTarget {
                     key_index: &mut database.key_index,
                     log: &mut self.log,
                     seed: self.config.seed,
-                    stamp,
+                    clock,
                 };
                 let (before, after) = target.insert(replayed, replay);
                 database.expiring_keys = database.expiring_keys + usize::from(after.has_expiry())
@@ -432,7 +435,7 @@ impl Shard {
                     }
                     elements.replay(log, replayed.offset, |elements, log, hashed| {
                         let (key_index, seed) = elements.table();
-                        ReplayTarget { key_index, log, seed, stamp: 0 }
+                        ReplayTarget { key_index, log, seed, clock }
                             .insert(&ReplayedRecord { hashed: Some(hashed), ..*replayed }, replay)
                     });
                 });
@@ -641,7 +644,7 @@ struct ReplayTarget<'a> {
     key_index: &'a mut Dash,
     log: &'a mut Log,
     seed: u64,
-    stamp: u16,
+    clock: (AccessMetric, UnixMs),
 }
 
 impl ReplayTarget<'_> {
@@ -652,7 +655,7 @@ impl ReplayTarget<'_> {
         replayed: &ReplayedRecord,
         replay: &mut LogReplay,
     ) -> (Option<IndexEntry>, IndexEntry) {
-        let Self { key_index, log, seed, stamp } = self;
+        let Self { key_index, log, seed, clock } = self;
         let hashed = replayed.hashed.expect("an indexed record has a hash");
         let key = log.read(replayed.offset).key();
         // A record is identified by its key, and not by the other members of a set that it holds.
@@ -688,7 +691,7 @@ impl ReplayTarget<'_> {
         let expiry = replayed.expiry.filter(|_| replayed.value_type.is_some());
         let entry =
             IndexEntry::new(replayed.offset.raw(), replayed.value_type.map_or(0, ValueType::tag))
-                .with_access_stamp(stamp)
+                .with_access_stamp(replay.access_stamp(replayed, old, clock))
                 .with_expiry(expiry.is_some());
         let pos = match pos {
             Some(pos) => {

@@ -466,6 +466,9 @@ impl FrozenShard {
             file.put_key_aux(db, AUX_PRODUCERS, &producers);
         }
         file.begin_key(db, shard.expiry(found));
+        if let Some(info) = shard.saved_access_info(found.entry.access_stamp()) {
+            file.put_access_info(info);
+        }
         rdb::write_value(shard, found, file.format(), file);
         if let Some(id) = id {
             shard.set_ordered(id, false);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use eagle_resp::RespValue;
 use eagle_tests::{
-    process::ServerProcess,
+    process::{ServerProcess, eagledb_path},
     raw_client::{RawClient, encode},
     rounds, seeds,
     wait::{wait_for, wait_until},
@@ -416,6 +416,42 @@ fn deleted_keys_free_their_space() {
             let counts = cache.send(numbers.map(|number| encode(&[b"DEL", &key(number)])));
             assert_eq!(counts.rejected, 0, "{name}, round {round}: DEL");
             cache.assert_empty(&format!("{name}, round {round}"));
+        }
+    }
+}
+
+#[test]
+fn idle_times_and_counts_survive_a_restart_a_snapshot_and_a_full_sync() {
+    // Without a pool, the server starts from its snapshot. The replica has other shards.
+    let metrics = [("allkeys-lru", "IDLETIME", 7000..9000), ("volatile-lfu", "FREQ", 77..78)];
+    for (policy, option, expected) in metrics {
+        for pool in [&[][..], &["--pool", "none"]] {
+            let common = [pool, &["--maxmemory-policy", policy, "--lfu-decay-time", "0"]].concat();
+            let arguments = [&common[..], &["--shards", "2"]].concat();
+            let CacheServer { mut process, mut conn, .. } = CacheServer::new(&arguments);
+            conn.call(&["HSET", "hash", "field", "value"]);
+            let RespValue::Bulk(payload) = conn.call(&["DUMP", "hash"]) else { panic!("no dump") };
+            let score = i64::midpoint(expected.start, expected.end).to_string();
+            let (option, score) = (option.as_bytes(), score.as_bytes());
+            for number in 0..10 {
+                conn.command(&[b"RESTORE", &key(number), b"9000000", &payload, option, score]);
+            }
+            conn.send(&[b"SHUTDOWN", b"SAVE"]);
+            wait_until("it exits", || process.wait(Duration::from_secs(1)).is_some());
+            let primary =
+                ServerProcess::start_in(&eagledb_path(), &process.dir_handle(), &arguments);
+            let port = primary.port().to_string();
+            let link = ["--shards", "3", "--replicaof", "127.0.0.1", &port];
+            let replica = ServerProcess::eagledb(&[&common[..], &link].concat());
+            for server in [&primary, &replica] {
+                let mut conn = RawClient::connect(server.address());
+                wait_until("it has the keys", || conn.call(&["DBSIZE"]) == RespValue::Integer(11));
+                for number in 0..10 {
+                    let reply = conn.command(&[b"OBJECT", option, &key(number)]);
+                    let is_kept = matches!(reply, RespValue::Integer(it) if expected.contains(&it));
+                    assert!(is_kept, "{common:?}: {reply:?}");
+                }
+            }
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     call::{DbId, UnixMs},
     shard::ShardConfig,
     tests::seed,
-    value::StringEncoding,
+    value::{HASH, StringEncoding},
 };
 
 const DB: DbId = DbId(0);
@@ -223,11 +223,12 @@ fn a_lower_limit_is_reached_in_slices() {
     while fixture.shard.should_free_memory() {
         fixture.turn(true);
         let now = fixture.shard.stats.evicted;
-        assert!(now - evicted <= 64 / EVICTION_WORK as u64 + 1);
+        // A walk finishes its batch of 16 records.
+        assert!(now - evicted < 64 + 16);
         (slices, evicted) = (slices + 1, now);
         assert!(slices < 5_000, "{} left of {}", fixture.shard.free_memory_bytes(), fixture.limit);
     }
-    assert!(slices > 100 && fixture.shard.memory_bytes() < 1 << 20);
+    assert!(slices > 50 && fixture.shard.memory_bytes() < 1 << 20);
 }
 
 #[test]
@@ -314,5 +315,97 @@ fn removed_keys_free_their_memory() {
         let left = fixture.shard.footprint();
         assert!(left.live + left.surplus < 150_000, "{name}: {left:?}");
         fixture.shard.check().expect("the log's accounts");
+    }
+}
+
+const LRU: Option<EvictPolicy> = Some(EvictPolicy { volatile: false, order: EvictionOrder::Lru });
+
+impl LimitedShard {
+    /// Each second, reads the keys `hot:0` and so on, and writes new ones of 3 % of the limit.
+    fn churn(&mut self, seconds: u32, hot_keys: u32) {
+        for _ in 0..seconds {
+            self.now.0 += 1000;
+            self.turn(true);
+            assert!((0..hot_keys).all(|nth| self.get(format!("hot:{nth}").as_bytes()).is_some()));
+            for nth in 0..200 {
+                let name = format!("{}:{nth}", self.now.0);
+                self.set(name.as_bytes(), &[1; 440], None).expect("room");
+                self.turn(false);
+            }
+        }
+    }
+
+    /// Stores a value of about this size: a string, or a hash with a record for each field.
+    fn set_page(&mut self, nth: u32, bytes: usize, is_hash: bool) {
+        let name = format!("page:{nth}");
+        if !is_hash {
+            return self.set(name.as_bytes(), &vec![2; bytes], None).expect("room");
+        }
+        self.shard.config.packed_limits.hash.entries_max = 2;
+        let fields: Vec<_> = (0..bytes / 130).map(usize::to_le_bytes).collect();
+        let entries = fields.iter().map(|field| (&field[..], &[2; 100][..]));
+        let key = self.shard.key(name.as_bytes());
+        self.shard.put_entries(&HASH, DB, key, None, entries).expect("room");
+    }
+}
+
+#[test]
+fn unused_values_are_evicted_whatever_their_size_and_their_neighbors() {
+    // A quarter of the cache is in a few keys: by themselves, or among more bytes of hot keys.
+    let kinds = [(7_000, false), (30_000, false), (200_000, false), (30_000, true)];
+    for (nth, (bytes, is_hash)) in kinds.into_iter().enumerate() {
+        for (hot_per_page, in_place) in [(0, nth % 2 == 0), (bytes / 1500, nth % 2 == 1)] {
+            let (mut fixture, pages) = (LimitedShard::new(in_place, LRU), 800_000 / bytes);
+            fixture.turn(true);
+            for page in 0..pages {
+                fixture.set_page(page, bytes as usize, is_hash);
+                for hot in page * hot_per_page..(page + 1) * hot_per_page {
+                    fixture.set(format!("hot:{hot}").as_bytes(), &[3; 2500], None).expect("room");
+                }
+            }
+            fixture.churn(80, pages * hot_per_page);
+            let exists = |page: &u32| fixture.get(format!("page:{page}").as_bytes()).is_some();
+            let left = (0..pages).filter(exists).count();
+            assert!(left <= pages as usize / 20, "{left} of {bytes} B, {is_hash}, {hot_per_page}");
+            fixture.shard.check().expect("the log's accounts");
+        }
+    }
+}
+
+#[test]
+fn eviction_neither_copies_a_hot_set_nor_leaves_dead_space() {
+    // Two thirds of the cache stay hot, while the rest is replaced five times.
+    for in_place in [true, false] {
+        let mut fixture = LimitedShard::new(in_place, LRU);
+        for hot in 0..1000 {
+            fixture.set(format!("hot:{hot}").as_bytes(), &[3; 2000], None).expect("room");
+        }
+        fixture.churn(60, 1000);
+        let (moved, dead) = (fixture.shard.stats.moved_bytes, fixture.shard.log.usage().bytes_dead);
+        assert!(moved < LIMIT / 4 && dead < LIMIT / 20, "{in_place}: {moved} moved, {dead} dead");
+    }
+}
+
+#[test]
+fn adjacent_keys_of_large_values_are_evicted_only_as_needed() {
+    // New expiry times put all their key records into one extent, which is probed or walked.
+    for (is_hash, is_walked) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut fixture = LimitedShard::new(false, LRU);
+        fixture.turn(true);
+        (0..60).for_each(|page| fixture.set_page(page, 30_000, is_hash));
+        let (shard, mut extents) = (&mut fixture.shard, Vec::new());
+        for name in (0..60).map(|page| format!("page:{page}")) {
+            let (key, expiry) = (shard.key(name.as_bytes()), UnixMs(2 * fixture.now.0));
+            let found = shard.find_after_reserve(DB, key);
+            shard.set_expiry(DB, key, found, Some(expiry)).expect("room");
+            extents.push(shard.log.extent_of(shard.find_after_reserve(DB, key).offset()));
+        }
+        shard.log.seal_all();
+        shard.commit();
+        if is_walked {
+            shard.start_walk(extents[30]);
+        }
+        assert!((0..1000).any(|_| shard.evict_step().is_some() && shard.stats.evicted > 0));
+        assert!(shard.stats.evicted <= 3, "{is_hash}, {is_walked}: {}", shard.stats.evicted);
     }
 }

@@ -26,7 +26,9 @@
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition, PoolOffset};
 
-use super::{BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHANS, u64s_to_bytes};
+use super::{
+    BLOCK_ACCESS_CLOCK, BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHANS, u64s_to_bytes,
+};
 use crate::{
     dash::DetachedTable, persistence::compact::ReclaimUrgency, shard::Shard, value::tree::RankTree,
 };
@@ -244,6 +246,7 @@ impl Shard {
     /// Writes up to `segments` segments of the next table, or a string. Returns the number of
     /// segments, or 1 for a string.
     fn write_next_image(&mut self, segments: usize) -> usize {
+        let access_clock = self.save_access_clock();
         let Some(job) = active_checkpoint_job(&mut self.snapshot_job, &mut self.checkpoint_job)
         else {
             return 0;
@@ -267,6 +270,7 @@ impl Shard {
         } else {
             self.collections.end_image();
             self.large_strings.end_image(&mut job.blocks);
+            job.blocks.add_block(BLOCK_ACCESS_CLOCK, &[&u64s_to_bytes(&access_clock.to_words())]);
             job.blocks.add_end_block();
             job.is_complete = true;
             0

@@ -114,7 +114,7 @@ impl Shard {
                 let rate = self.compactor.write_load.rate() * u64::from(self.config.shard_count);
                 let load = (rate as f64 / MODERATE_WRITE_RATE).max(1.0);
                 // A cache always exceeds its share, so its operator has planned for that.
-                let is_short = self.exceeds_memory_share() && !self.evicts_all_keys();
+                let is_short = self.exceeds_memory_share() && !self.evicts_during_compaction();
                 let price = if is_short { PRICE_MIN } else { PRICE_USUAL };
                 PRICE_MAX.min(price * load * load)
             }

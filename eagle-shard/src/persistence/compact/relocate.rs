@@ -12,8 +12,8 @@ use crate::{
     value::large::ChunkId,
 };
 
-/// A record cannot be moved yet: there is no space, or another record must be read from the disk
-/// first. Nothing was changed.
+/// A record cannot be moved yet: there is no space, another record must be read from the disk
+/// first, or this step has evicted enough. Nothing was changed.
 pub(super) struct MoveBlocked;
 
 impl From<LogFull> for MoveBlocked {
@@ -99,6 +99,9 @@ impl Shard {
             && self.should_evict(threshold, entry)
         {
             let (db, found) = (DbId(db as u16), FoundKey::new(&self.log, pos, entry));
+            if !self.is_single_record(found) && self.has_evicted_enough(threshold) {
+                return Err(MoveBlocked);
+            }
             match Availability::fetch_with_patch(&self.log, &self.patches, offset) {
                 Availability::Ready if self.evict(db, found) => return Ok(false),
                 Availability::Pending => return Err(self.await_disk()),

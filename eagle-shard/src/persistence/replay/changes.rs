@@ -15,7 +15,7 @@ use eagle_pmem::{CollectionId, Log, PoolOffset, RecordKind};
 
 use super::{LogReplay, RecordOwner, ReplayedRecord};
 use crate::{
-    dash::IndexEntry,
+    dash::{IndexEntry, SavedStamps},
     shard::Shard,
     value::{ValueType, by_id::IdMap},
 };
@@ -39,6 +39,8 @@ pub(crate) struct ValueChanges {
     /// The lists and streams whose numbers of loose records are not exact: `true` if those are
     /// upper bounds, and `false` if the checkpoint has none.
     inexact_loose_counts: IdMap<bool>,
+    /// By database, the access stamps of the stale keys of a cache.
+    pub(crate) stale_stamps: Vec<SavedStamps>,
 }
 
 impl ValueChanges {

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     call::{DbId, UnixMs},
+    memory::access_time::AccessInfo,
     rdb::{ListpackForm, RdbTarget},
     spec::DataType,
 };
@@ -215,6 +216,17 @@ impl<W: Write> RdbWriter<W> {
         if let Some(expiry) = expiry {
             self.put(&[opcode::EXPIRY_MS]);
             self.put(&expiry.0.to_le_bytes());
+        }
+    }
+
+    /// Adds the idle time or the LFU count of the key that was just begun.
+    pub(crate) fn put_access_info(&mut self, info: AccessInfo) {
+        match info {
+            AccessInfo::IdleSeconds(seconds) => {
+                self.put(&[opcode::IDLE]);
+                put_number(self, seconds);
+            }
+            AccessInfo::LfuCount(count) => self.put(&[opcode::FREQUENCY, count]),
         }
     }
 
