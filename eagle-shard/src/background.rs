@@ -22,7 +22,7 @@
 //! | save of search indexes | a quarter has changed, or 1 % and their size was appended | writes four times the change, or less than the log | debt per indexed key |
 //! | linking of vectors | a vector is added; a tenth are deleted | one insertion per vector | debt per search, and per vector beyond a backlog; `VADD` and `VSIM` link at once |
 //! | eviction, moving data to the disk | the headroom of `maxmemory` or of the pool is in use | restores the headroom | the write frees memory, or waits |
-//! | release of memory | free or dead space exceeds its target | restores the target | writes wait at the physical budget |
+//! | release of memory | free or dead space exceeds its target | restores the target | debt per byte; writes wait at the physical budget |
 //! | filter of dead keys | tombstones exceed a share of the log | one pass per share of the log that dies | nobody: it only saves copies |
 //! | aging of access stamps | twice per [`AGING_PERIOD_SECONDS`] | one pass over the index | nobody: time causes it |
 //! | scrub | its period has passed | its configured rate | nobody: time causes it |
@@ -97,7 +97,7 @@ pub(crate) struct TaskScheduler {
     /// The task that begins.
     first_task: usize,
     /// Whether work was left over. Otherwise the commands until the next slice are not charged.
-    is_behind: bool,
+    pub(crate) is_behind: bool,
     pub(crate) debts: DebtLedger,
     /// The number of expiries that were ever set.
     pub(crate) key_expiries: u64,

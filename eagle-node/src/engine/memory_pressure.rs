@@ -88,7 +88,8 @@ impl ShardEngine {
         if is_due {
             self.pressure.check_position = position + CHECK_BYTES;
             self.pressure.check_us = now.mono_us + CHECK_US;
-            self.background_due |= self.shard.exceeds_surplus_target();
+            self.background_due |=
+                self.shard.exceeds_surplus_target() || self.shard.is_compaction_due();
         }
         is_urgent && is_due && !self.background_due || self.pressure.stalls_writers()
     }

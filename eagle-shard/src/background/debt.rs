@@ -22,6 +22,7 @@ pub(crate) enum Debt {
     FieldExpiry,
     ColdWork,
     LazyFree,
+    MemoryRelease,
     Checkpoint,
     IndexBuild,
     IndexSave,
@@ -39,6 +40,8 @@ impl Debt {
             // A few milliseconds.
             Self::KeyExpiry | Self::FieldExpiry | Self::LazyFree | Self::Checkpoint => 1 << 15,
             Self::ColdWork => 1 << 12,
+            // A gigabyte. Releasing pages is much faster than the turn that has filled as many.
+            Self::MemoryRelease => 1 << 20,
             // As much as a slice of an idle core, because a document may be large.
             Self::IndexBuild | Self::IndexSave => 1 << 9,
             // About 2 ms. A link takes several times as long as the commands that cause it.
@@ -97,6 +100,12 @@ const RULES: &[DebtRule] = &[
         // A record may have to be swept together with its indexes.
         charge: |causes| 2 * causes.appended_records,
         pay: Shard::sweep_lazy_free,
+    },
+    DebtRule {
+        debt: Debt::MemoryRelease,
+        // It releases 1 KiB per record, so twice what was appended.
+        charge: |causes| causes.appended_bytes / 512,
+        pay: |shard, records| if shard.release_free_memory(records) { records } else { 0 },
     },
     DebtRule {
         debt: Debt::Checkpoint,

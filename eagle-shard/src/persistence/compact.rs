@@ -10,10 +10,9 @@
 //!
 //! While dead space is above its bound, compaction keeps pace with writers regardless of the budget
 //! of the *slice*, one step of background work: for each byte appended since the last slice it
-//! skips [`PACE_PERCENT`] of a dead byte, for up to [`Debt::payment_max`]. That is more than
-//! one event-loop turn appends with 50 connections and pipelines of 32 (110 KB), so the bound also
-//! holds on a saturated core. At the physical budget, writers wait for compaction
-//! ([`crate::memory::footprint`]).
+//! skips [`PACE_PERCENT`] of a dead byte, for up to [`Debt::payment_max`]. Turns that keep
+//! appending more than that, as scripts can, pay for all of it. At the physical budget, writers
+//! wait for compaction ([`crate::memory::footprint`]).
 //!
 //! Usually each extent is judged by its [`price`]. In these cases, the whole log also has a bound:
 //!
@@ -95,8 +94,6 @@ const EMPTY_SHARD_DEAD_PERCENT: u8 = 50;
 
 /// Dead bytes to skip per byte appended, in percent. Above 100, so that dead space shrinks.
 const PACE_PERCENT: u64 = 125;
-/// Limit on the bytes copied for pacing in one slice, for extents with many live records.
-const MOVED_BYTES_PER_SLICE_MAX: u64 = 128 << 10;
 
 /// Records examined between two checks of whether to stop.
 const RECORDS_PER_RECLAIM_CALL: usize = 64;
@@ -299,13 +296,14 @@ impl Shard {
     /// Does a slice of compaction while dead space is above its bound: `records` records, or more
     /// to keep pace with writers. Returns the number of records examined.
     pub(crate) fn compact(&mut self, records: usize, is_idle: bool) -> usize {
-        self.update_write_load();
+        let payment = self.take_compaction_payment();
         if self.has_many_tombstones() {
             self.log.free_obsolete_tombstones();
         }
-        let payment = self.scheduler.debts.take_payment(Debt::Compaction);
         let (mut to_pay, mut done) = (payment * PACE_PERCENT / 100, 0);
-        let moved_max = self.stats.moved_bytes + MOVED_BYTES_PER_SLICE_MAX;
+        // Copies take most of the time. Fuller extents fall behind until two thirds are dead.
+        let usual = Debt::Compaction.payment_max() * PACE_PERCENT / 100;
+        let moved_max = self.stats.moved_bytes + to_pay.max(usual) / 2;
         let keeps_pace = |shard: &Self, to_pay| to_pay > 0 && shard.stats.moved_bytes < moved_max;
         while (done < records || keeps_pace(self, to_pay))
             && self.lazy_free.is_empty()
@@ -330,6 +328,25 @@ impl Shard {
         done
     }
 
+    /// The appended bytes that this slice has to compact for.
+    fn take_compaction_payment(&mut self) -> u64 {
+        let appended = self.update_write_load();
+        // A script or a transaction cannot be interrupted, so no fixed payment is enough for all
+        // turns. This one takes time in proportion to the last turn, and catches up.
+        let is_outrun =
+            self.scheduler.is_behind && self.scheduler.debts.is_far_behind(Debt::Compaction);
+        let payment = self.scheduler.debts.take_payment(Debt::Compaction);
+        if is_outrun { payment.max(2 * appended) } else { payment }
+    }
+
+    /// Whether an extent was filled since the last slice, so that the next should not wait for a
+    /// timer.
+    #[must_use]
+    pub fn is_compaction_due(&self) -> bool {
+        self.log.position().raw()
+            >= self.compactor.write_load.position() + self.config.extent_size as u64
+    }
+
     /// Shrinks an empty shard to almost nothing by also compacting the last extents, which is
     /// otherwise not worthwhile.
     pub(crate) fn shrink_empty_shard(&mut self) {
@@ -351,7 +368,8 @@ impl Shard {
         }
     }
 
-    fn update_write_load(&mut self) {
+    /// Returns the bytes that clients have appended since the last slice.
+    fn update_write_load(&mut self) -> u64 {
         let (now, compactor) = (self.now, &mut self.compactor);
         let (writes, tombstones) = (self.stats.writes, self.log.usage().bytes_tombstones);
         // Deletes add no debt.
@@ -366,8 +384,9 @@ impl Shard {
         }
         compactor.pause_ms = now.0 - compactor.appended_at.0;
         let totals = (self.log.position().raw(), self.stats.moved_bytes);
-        compactor.write_load.update(now, totals, self.log.usage().bytes_used);
+        let appended = compactor.write_load.update(now, totals, self.log.usage().bytes_used);
         self.limit_resident_free();
+        appended
     }
 
     /// Sets how many free extents keep their memory for reuse.

@@ -42,14 +42,12 @@ const MODERATE_WRITE_RATE: f64 = (16 << 20) as f64;
 /// they die, to save a few megabytes.
 const TURNOVER_EXTENTS_MIN: u64 = 4;
 
-/// Above this percentage of dead bytes in the log, the best victim is compacted at any price. After
-/// a bulk load all extents age together, so they would become overdue too late.
+/// Dead records, and likewise tombstones, may take this percentage of their sum with the data.
+/// Above it, extents are compacted at any price. After a bulk load all extents age together, so
+/// they would become overdue too late. Dropping tombstones may copy all data.
 const DEAD_PERCENT_MAX: u64 = 35;
 /// The same at the higher prices of a busy core or disk.
 const DEAD_PERCENT_MAX_BUSY: u64 = 50;
-/// Percentage of tombstones in the log from which the extents that keep them needed are compacted
-/// at any price. That may copy all data. A busy core allows twice as many.
-const TOMBSTONE_PERCENT_MAX: u64 = 25;
 
 impl Shard {
     /// Whether a walk is in progress for an overdue extent. Starts one if there is such an extent.
@@ -90,15 +88,15 @@ impl Shard {
         let percent =
             if price <= PRICE_BUSY_IN_MEMORY { DEAD_PERCENT_MAX } else { DEAD_PERCENT_MAX_BUSY };
         let tolerated = if self.config.is_memory_only { 0 } else { 2 * small };
-        let bound = tolerated.max((usage.bytes - pending) * percent / 100);
+        let settled = (usage.bytes - pending).saturating_sub(usage.bytes_tombstones);
+        let bound = tolerated.max(settled * percent / 100);
         let is_late = usage.bytes_dead - pending > bound && !self.log.compaction_skips_pinned();
         let prices = CopyPrices {
             usual: if is_late { 0.0 } else { price * turnover },
             nearly_dead: if is_late { 0.0 } else { PRICE_NEARLY_DEAD * turnover },
         };
         self.log.pick_overdue(prices).or_else(|| {
-            let percent = TOMBSTONE_PERCENT_MAX * if is_idle { 1 } else { 2 };
-            let is_due = usage.bytes_tombstones > (2 * small).max(usage.bytes_used * percent / 100)
+            let is_due = usage.bytes_tombstones > (2 * small).max(usage.bytes_live * percent / 100)
                 && !self.log.compaction_skips_pinned();
             is_due.then(|| self.log.extent_blocking_tombstones())?
         })

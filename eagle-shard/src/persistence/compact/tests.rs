@@ -152,10 +152,8 @@ fn compaction_debt_is_spread_over_many_slices() {
         moved = shard.stats.moved_bytes;
     }
     let step = RECORDS_PER_RECLAIM_CALL as u64 * 200;
-    assert!(
-        (MOVED_BYTES_PER_SLICE_MAX..MOVED_BYTES_PER_SLICE_MAX + step).contains(&max_moved),
-        "{max_moved} bytes in one slice"
-    );
+    let limit = 128 << 10;
+    assert!((limit..limit + step).contains(&max_moved), "{max_moved} bytes in one slice");
 }
 
 #[test]

@@ -19,8 +19,9 @@ pub(super) struct WriteLoad {
 }
 
 impl WriteLoad {
-    /// Takes the log's position, which includes copies, and the total of those.
-    pub(super) fn update(&mut self, now: UnixMs, totals: (u64, u64), credit_max: u64) {
+    /// Takes the log's position, which includes copies, and the total of those. Returns the bytes
+    /// that were appended since the last update, without copies.
+    pub(super) fn update(&mut self, now: UnixMs, totals: (u64, u64), credit_max: u64) -> u64 {
         let before = std::mem::replace(&mut self.totals, totals);
         // `CONFIG RESETSTAT` resets the second.
         let copied = totals.1.saturating_sub(before.1);
@@ -33,6 +34,12 @@ impl WriteLoad {
             self.period = period;
         }
         self.appended[1] += appended;
+        appended
+    }
+
+    /// The log's position at the last update.
+    pub(super) fn position(&self) -> u64 {
+        self.totals.0
     }
 
     /// The recent rate of appends without copies, in bytes a second.
