@@ -100,10 +100,11 @@ impl Shard {
         (share / RESIDENT_FREE_DIVISOR).min(self.memory_limit.surplus.part_bytes())
     }
 
-    /// Whether tombstones take more than their part of the target.
+    /// Whether tombstones take more than their part of the target, in a log that is all in DRAM.
     pub(crate) fn exceeds_tombstone_target(&self) -> bool {
         self.log.usage().bytes_tombstones > self.memory_limit.surplus.bytes / TOMBSTONES_DIVISOR
             && !self.log.domain().is_dax()
+            && self.tiered_dead_percent_max().is_none()
     }
 
     /// Whether a checkpoint or a snapshot is in progress, so that even a short write may copy a

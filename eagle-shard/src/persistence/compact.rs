@@ -248,8 +248,9 @@ impl Shard {
             None if self.is_quiet() && self.has_many_tombstones() => return true,
             None => return self.exceeds_tombstone_target(),
         };
+        let bytes = usage.bytes - usage.bytes_tombstones;
         let has_dead =
-            usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
+            usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > bytes * percent;
         has_dead
             || self.space.awaited.is_some()
             // Otherwise its extent would be loaded twice.
@@ -272,9 +273,13 @@ impl Shard {
     /// they delete.
     pub(crate) fn has_many_tombstones(&self) -> bool {
         let usage = self.log.usage();
+        // With tiering they take only disk, and have the bound of dead records while there is room.
+        let bound = match self.tiered_dead_percent_max() {
+            Some(percent) if !self.space.needs_compaction() => usage.bytes_live * percent,
+            _ => usage.bytes_used * TOMBSTONE_PERCENT,
+        };
         usage.extents as u64 > EXTENTS_MIN
-            && (usage.bytes_tombstones * 100 > usage.bytes_used * TOMBSTONE_PERCENT
-                || self.exceeds_tombstone_target())
+            && (usage.bytes_tombstones * 100 > bound || self.exceeds_tombstone_target())
     }
 
     /// Whether urgent compaction has an extent to free, now or after a sync.
