@@ -44,6 +44,12 @@ impl Log {
             .saturating_sub(open.map(|open| open.used_bytes - open.live_bytes).sum())
     }
 
+    /// The size of the freed extents that are not reusable until transactions are stable.
+    pub fn bytes_freed_unstable(&self) -> u64 {
+        let count = self.durability.as_ref().map_or(0, |sync| sync.freed_extents.unstable_count());
+        count as u64 * self.extents.extent_bytes()
+    }
+
     /// The size of the extents that were opened since the last sync.
     #[inline]
     pub fn bytes_opened_since_sync(&self) -> u64 {

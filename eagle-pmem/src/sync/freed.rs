@@ -304,6 +304,12 @@ impl FreedExtents {
         })
     }
 
+    /// The number of extents that wait behind it, including itself.
+    pub(crate) fn unstable_count(&self) -> usize {
+        let waiting = self.steps[FreeStep::AwaitSync as usize].len();
+        if self.waits_for_transactions() { waiting } else { 0 }
+    }
+
     /// The number of extents whose memory is not released yet.
     pub(crate) fn unreleased_count(&self) -> usize {
         self.steps[FreeStep::AwaitWrite as usize].len()

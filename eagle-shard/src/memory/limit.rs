@@ -336,13 +336,14 @@ impl Shard {
             || self.has_much_pending_dead_space() && self.is_log_space_low()
     }
 
-    /// Whether memory or the pool is short, and much of it waits for transactions to be stable.
+    /// Whether much memory or space, or any that is needed, waits for transactions to be stable.
     pub(crate) fn awaits_stable_transactions(&self) -> bool {
         let unstable = self.log.bytes_dead_unstable();
         unstable > 0
             && (self.has_writers_awaiting_space()
                 || self.memory_limit.surplus.needs(unstable)
                 || self.has_much_pending_dead_space() && self.is_log_space_low())
+            || self.is_worth_an_epoch(unstable + self.log.bytes_freed_unstable())
             || self.awaits_durable_extents() && self.log.has_unstable_transactions()
     }
 

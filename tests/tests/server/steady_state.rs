@@ -1,12 +1,7 @@
 //! Data of a constant size is replaced twenty times on a nearly full primary, on its replica, and
 //! on a server with tiering. Nothing is refused or evicted, and memory and disk space level off.
 
-use std::{
-    fs,
-    os::unix::fs::MetadataExt,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fs, os::unix::fs::MetadataExt};
 
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -20,9 +15,6 @@ use eagle_tests::{
 const DATA_BYTES: u64 = (ITEMS * VALUE_BYTES) as u64;
 const TURNOVERS: usize = 20;
 const ITEMS_PER_PIPELINE: usize = 50;
-/// A replica with several shards compacts only what an epoch has made stable, once a second. So its
-/// log grows with the rate of writes, which this limits to one turnover a second on any machine.
-const PIPELINE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// With `sync always`, the dead space does not depend on the speed of the disk.
 fn start(options: &str) -> (ServerProcess, RawClient) {
@@ -71,11 +63,7 @@ fn churn(seed: u64) {
                 generations[item] += 1;
                 commands(replace, item, generations[item])
             });
-            let started = Instant::now();
             write(&mut nodes, lines.collect());
-            if shards > 1 {
-                thread::sleep(PIPELINE_INTERVAL.saturating_sub(started.elapsed()));
-            }
         }
         for (at, (server, client)) in nodes.iter_mut().enumerate() {
             let log = info(client, "log_live_bytes") + info(client, "log_dead_bytes");

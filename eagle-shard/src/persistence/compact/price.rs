@@ -23,6 +23,7 @@
 
 use eagle_pmem::{CopyPrices, ExtentId};
 
+use super::EXTENTS_MIN;
 use crate::shard::Shard;
 
 /// The price while the core and the disk have time.
@@ -77,7 +78,7 @@ impl Shard {
 
     fn overdue_extent(&self, is_idle: bool) -> Option<ExtentId> {
         let usage = self.log.usage();
-        if usage.extents as u64 <= super::EXTENTS_MIN {
+        if usage.extents as u64 <= EXTENTS_MIN {
             return None;
         }
         let small = TURNOVER_EXTENTS_MIN * self.config.extent_size as u64;
@@ -100,6 +101,14 @@ impl Shard {
                 && !self.log.compaction_skips_pinned();
             is_due.then(|| self.log.extent_blocking_tombstones())?
         })
+    }
+
+    /// Whether so many bytes of garbage should not wait for the periodic *epoch*, in which all
+    /// shards sync to make their transactions stable. A log with transactions, such as a replica's
+    /// batches, would otherwise keep all that is written in a second or two.
+    pub(crate) fn is_worth_an_epoch(&self, bytes: u64) -> bool {
+        bytes > EXTENTS_MIN * self.config.extent_size as u64
+            && bytes * 100 > self.log.usage().bytes_live * DEAD_PERCENT_MAX
     }
 
     fn copy_price(&self, is_idle: bool) -> f64 {
