@@ -75,14 +75,6 @@ const TOMBSTONE_PERCENT: u64 = 5;
 /// Extents in use below which dead space does not matter: one open, one being emptied, one to move
 /// to.
 const EXTENTS_MIN: u64 = 4;
-/// A freed extent is reusable after two syncs. So the extents that are written in this time stay
-/// resident, in milliseconds, beyond so many bytes a second. Faulting those in again takes less
-/// than a percent of a core.
-const RESIDENT_FREE_MS: u64 = 250;
-const FAULTED_BYTES_PER_SECOND: u64 = 8 << 20;
-/// At any rate, so many freed extents of a file keep their pages for the next ones that are opened.
-const SPARE_EXTENTS: u64 = 4;
-const SPARE_BYTES_MAX: u64 = 4 << 20;
 /// An extent is only compacted when at least this percentage of it is dead. Below that, writes are
 /// rejected rather than copying fifty bytes for each byte reclaimed.
 pub(crate) const DEAD_PERCENT_MIN: u8 = 2;
@@ -396,17 +388,14 @@ impl Shard {
 
     /// Sets how many free extents keep their memory for reuse.
     pub(crate) fn limit_resident_free(&mut self) {
+        // A freed extent of a file is reusable only after two syncs. At a low rate none is kept:
+        // faulting in its pages takes less than a percent of a core.
         let needed = match self.config.is_memory_only {
             true => u64::MAX,
-            false => {
-                self.compactor.write_load.rate().saturating_sub(FAULTED_BYTES_PER_SECOND)
-                    * RESIDENT_FREE_MS
-                    / 1000
-            }
+            false => self.compactor.write_load.recent_bytes(),
         };
         let extent = self.config.extent_size as u64;
-        let spare = self.log.file().map_or(0, |_| SPARE_BYTES_MAX.min(SPARE_EXTENTS * extent));
-        let resident = needed.max(spare).max(extent).min(self.resident_free_bytes_max());
+        let resident = needed.min(self.resident_free_bytes_max());
         self.log.set_resident_limit((resident >> extent.ilog2()) as usize);
     }
 

@@ -39,9 +39,6 @@ const PRICE_MAX: f64 = 4.0;
 /// Above this rate of the node's writes, in bytes a second, the price rises with its square. The
 /// copies then take about the same bandwidth at any rate, and leave the rest to clients.
 const MODERATE_WRITE_RATE: f64 = (16 << 20) as f64;
-/// A turnover is so many extents longer. In a small log, most records would be copied just before
-/// they die, to save a few megabytes.
-const TURNOVER_EXTENTS_MIN: u64 = 4;
 
 /// Dead records, and likewise tombstones, may take this percentage of their sum with the data.
 /// Above it, extents are compacted at any price. After a bulk load all extents age together, so
@@ -81,7 +78,7 @@ impl Shard {
         if usage.extents as u64 <= EXTENTS_MIN {
             return None;
         }
-        let small = TURNOVER_EXTENTS_MIN * self.config.extent_size as u64;
+        let small = self.small_log_bytes();
         let turnover = (usage.bytes_live - usage.bytes_tombstones + small) as f64;
         // Unsynced extents cannot be compacted yet. Fuller ones would be in their place.
         let pending = self.log.bytes_dead_pending().min(usage.bytes_dead);
@@ -101,6 +98,14 @@ impl Shard {
                 && !self.log.compaction_skips_pinned();
             is_due.then(|| self.log.extent_blocking_tombstones())?
         })
+    }
+
+    /// A turnover is so much longer. In a small log, most records would be copied just before they
+    /// die, to save a few megabytes. Shards share this allowance, unless they write it quickly.
+    fn small_log_bytes(&self) -> u64 {
+        let extent = self.config.extent_size as u64;
+        let share = EXTENTS_MIN.div_ceil(self.config.shard_count.into());
+        self.compactor.write_load.recent_bytes().clamp(share * extent, EXTENTS_MIN * extent)
     }
 
     /// Whether so many bytes of garbage should not wait for the periodic *epoch*, in which all

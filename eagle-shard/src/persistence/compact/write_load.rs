@@ -3,6 +3,8 @@
 use crate::call::UnixMs;
 
 const PERIOD_MS: u64 = 1000;
+/// The time for which appends count as recent: that of a few syncs.
+const RECENT_MS: u64 = 250;
 /// A slice may overdraw the credit. Copies beyond this had other reasons, and are not paid back.
 const OVERDRAFT_BYTES_MAX: i64 = 4 << 20;
 
@@ -45,6 +47,12 @@ impl WriteLoad {
     /// The recent rate of appends without copies, in bytes a second.
     pub(super) fn rate(&self) -> u64 {
         self.appended[0].max(self.appended[1]) * 1000 / PERIOD_MS
+    }
+
+    /// The size of the recent appends. Memory that is kept to save CPU time follows it, so that the
+    /// node's sum depends on its load and not on its number of shards.
+    pub(super) fn recent_bytes(&self) -> u64 {
+        self.rate() * RECENT_MS / 1000
     }
 
     /// Whether compaction has copied less than was appended.
