@@ -21,7 +21,7 @@
 //!  a quarter of the pool is free,  DEAD_PERCENT_MAX_EAGER       cost-benefit
 //!    or idle without a pool
 //!  nothing was appended lately     quiet_dead_percent_max       cost-benefit
-//!  nor for seconds (`idle`)        a fifth, with open extents   greedy
+//!  nor for seconds (`idle`)        the first, with open extents greedy
 //!  near the physical budget        what is left of it           greedy (`memory::footprint`)
 //!  a few extents are free          DEAD_PERCENT_MIN             greedy
 //! ```

@@ -6,16 +6,13 @@
 
 use eagle_pmem::CompactionPolicy;
 
-use super::ReclaimUrgency;
+use super::{DEAD_PERCENT_MAX_EAGER, PURGE_AFTER_MS, ReclaimUrgency};
 use crate::shard::Shard;
 
-/// The time without appends after which it begins, in milliseconds.
-const PAUSE_MS: u64 = 2000;
-/// The same if the copies are written to disk. Clients that write every few seconds would have the
-/// whole log rewritten after each burst, to save a few megabytes until the next.
+/// It begins when free extents are released, or after so many milliseconds if the copies are
+/// written to disk. Clients that write every few seconds would have the whole log rewritten after
+/// each burst, to save a few megabytes until the next.
 const PAUSE_MS_ON_DISK: u64 = 15_000;
-/// The percentage of dead bytes in the log, and in an extent, from which it is compacted.
-const DEAD_PERCENT: u8 = 20;
 /// Less dead space than an extent divided by this is not worth any write.
 const EXTENT_DIVISOR: u64 = 16;
 
@@ -26,11 +23,12 @@ impl Shard {
         // Tombstones are obsolete once the dead records are gone.
         let dead = usage.bytes_used - usage.bytes_live + usage.bytes_tombstones;
         let dead_min = self.config.extent_size as u64 / EXTENT_DIVISOR;
-        let pause_ms_min = if self.config.is_memory_only { PAUSE_MS } else { PAUSE_MS_ON_DISK };
+        let pause_ms_min =
+            if self.config.is_memory_only { PURGE_AFTER_MS } else { PAUSE_MS_ON_DISK };
         // Cold data, snapshots and a lack of space have their own rules. Saved search indexes refer
         // to the open extents, without which a start after a crash would compare all documents.
         if self.compactor.pause_ms < pause_ms_min
-            || dead < dead_min.max(usage.bytes_used * u64::from(DEAD_PERCENT) / 100)
+            || dead < dead_min.max(usage.bytes_used * DEAD_PERCENT_MAX_EAGER / 100)
                 && !self.has_many_tombstones()
             || self.log.has_cold_data()
             || self.log.compaction_skips_pinned()
@@ -45,12 +43,13 @@ impl Shard {
             if !self.affords_quiet_bound() {
                 return 0;
             }
-            self.log.seal_for_pause(DEAD_PERCENT, dead_min);
+            let percent = DEAD_PERCENT_MAX_EAGER as u8;
+            self.log.seal_for_pause(percent, dead_min);
             let has_tombstones = usage.bytes_tombstones >= dead_min;
             if has_tombstones && self.log.compaction_extent_blocks_tombstones() {
                 self.log.unblock_tombstones();
             }
-            let victim = self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT);
+            let victim = self.log.pick_victim(CompactionPolicy::GreedyUnpinned, percent);
             let blocking = || has_tombstones.then(|| self.log.extent_blocking_tombstones())?;
             let Some(victim) = victim.or_else(blocking) else {
                 self.compactor.awaits_idle_sync = self.log.synced_position() < self.log.position();
