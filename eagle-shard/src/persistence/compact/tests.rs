@@ -294,3 +294,23 @@ fn a_small_log_does_not_copy_the_tombstones_of_a_queue() {
     let copied: Vec<_> = cases.map(|case| (case, copied_per_job(case))).collect();
     assert!(copied.iter().all(|(_, bytes)| *bytes < 10), "{copied:?}");
 }
+
+#[test]
+fn long_turns_outrun_neither_compaction_nor_the_release_of_memory() {
+    // Each turn appends 4 MB, as a script can, and is followed by one slice of a busy core. The
+    // keys are either few, so that whole extents die, or so many that live records must move.
+    const VALUE: [u8; 4000] = [b'v'; 4000];
+    for keys in [10, 2000] {
+        let (now, mut rng) = (UnixMs(1_700_000_000_000), fastrand::Rng::with_seed(1));
+        let mut shard = shard(false);
+        for turn in 0..20 {
+            for _ in 0..2000 {
+                toggle_key(&mut shard, &rng.u32(..keys).to_string(), &VALUE, now);
+            }
+            shard.run_background(now, WorkBudget { records: 64, is_idle: false });
+            shard.commit();
+            let surplus = shard.footprint().surplus;
+            assert!(surplus < 20 << 20, "{surplus} bytes after turn {turn} with {keys} keys");
+        }
+    }
+}

@@ -204,6 +204,24 @@ fn members_with_one_score_are_moved_without_stalls() {
 }
 
 #[test]
+fn a_queue_does_not_have_the_cold_data_copied_again_and_again() {
+    // Dead records among 8 MB of cold values keep its 8 MB of tombstones needed.
+    let mut host = Host::empty(1 << 30);
+    host.maxmemory = Some(4 * MB);
+    (0..1000).for_each(|key| host.load(&format!("SET cold:{key}"), 8000, 8));
+    for job in 0..4000 {
+        host.load(&format!("SET {job:02000}"), 10, 4);
+        host.run(&words(&format!("DEL {job:02000}")));
+        if job % 20 == 0 {
+            host.load(&format!("SET cold:{}", job / 20 * 37 % 1000), 8000, 8);
+        }
+    }
+    let (moved, left) = (host.shard.stats.moved_bytes, host.shard.usage().log_tombstone_bytes);
+    assert!(moved < 20 * MB && left < 7 * MB, "{moved} bytes moved, {left} of tombstones left");
+    host.check();
+}
+
+#[test]
 fn a_pool_of_thousands_of_extents_is_compacted_from_samples() {
     // Deleted keys stay deleted, although their tombstones are dropped by outdated floors.
     let config = eagle_shard::shard::ShardConfig { extent_size: 64 << 10, ..config(1 << 30) };
