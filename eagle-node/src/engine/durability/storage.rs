@@ -444,13 +444,15 @@ impl ShardEngine {
             || storage.writing.is_none() && unblocks_progress()
     }
 
-    /// With `everysec`, whether a second has passed since the last sync.
+    /// With `everysec`, whether a second has passed since the last sync. The same after another
+    /// pool has failed: only a sync shows whether this one needs a repair too.
     fn is_periodic_sync_due(&self, now: TurnTime) -> bool {
         let watermarks = self.gate.storage_watermarks();
         let since_us = now.mono_us.saturating_sub(self.storage.last_sync_us);
-        self.sync_mode == SyncMode::EverySec
-            && watermarks.written > watermarks.synced
+        watermarks.written > watermarks.synced
             && since_us >= SYNC_EVERY_US
+            && (self.sync_mode == SyncMode::EverySec
+                || self.shared.integrity.has_storage_failed.load(Ordering::Relaxed))
     }
 
     /// Syncs the written bytes if that is due and nothing is staged. Staged bytes get a sync linked

@@ -20,10 +20,12 @@ impl FailedPools {
         self.lock().entry(core).or_default();
     }
 
-    /// Has no effect for a shard that has stopped writing for another reason.
+    /// Has no effect unless some pool has failed. A shard that has stopped with it never syncs
+    /// again, so it would not notice an error of its own.
     pub(crate) fn set_unsynced(&self, core: CoreId, ranges: impl FnOnce() -> FileRanges) {
-        if let Some(known) = self.lock().get_mut(&core) {
-            known.get_or_insert_with(ranges);
+        let mut pools = self.lock();
+        if !pools.is_empty() {
+            pools.entry(core).or_default().get_or_insert_with(ranges);
         }
     }
 

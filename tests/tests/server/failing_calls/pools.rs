@@ -54,6 +54,18 @@ fn a_server_restarts_once_it_has_rewritten_its_own_pools() {
 }
 
 #[test]
+fn the_other_pools_are_synced_before_a_restart() {
+    // Their write-back may have failed too, and the start would exit on that error.
+    let trial = Trial::new(Some("sync data/shard-00.pool"));
+    let node = trial.filled_node(0, "--sync no");
+    node.call("DEBUG STORAGE FAIL-WRITE 5 1").unwrap();
+    trial.plan.armed(|| {
+        drop(node.call(WRITE));
+        wait_until("a sync of the other pool", || trial.plan.has_fired());
+    });
+}
+
+#[test]
 fn a_flush_does_not_wait_for_a_failed_shard() {
     // The healthy shard's part follows a transaction that the other shard will never sync.
     let trial = Trial::new(None);
