@@ -25,6 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::restart;
 use crate::{
     datadir::pools::Pool,
     file_ops,
@@ -73,7 +74,13 @@ impl PoolRepair {
             let rewritten = self.rewrite_all(shared);
             // Other pools on that disk may be about to fail too.
             thread::sleep(RETRY_DELAY);
-            match rewritten.and_then(|count| self.check_paths().map(|()| count)) {
+            let checked = rewritten.and_then(|count| {
+                self.check_paths()?;
+                // Serving reads is better than a restart that exits.
+                restart::check_config_file(&shared.config().1)?;
+                Ok(count)
+            });
+            match checked {
                 Ok(count) if count < shared.integrity.failed_pools.count() => {}
                 Ok(_) if awaits_failover(shared, since) => {}
                 Ok(_) => break,

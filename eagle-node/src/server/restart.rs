@@ -125,10 +125,16 @@ fn restart(state: &RestartState, config: &Config) -> StartError {
     StartError::Restart(error)
 }
 
-fn write_state(state: &RestartState, config: &Config) -> io::Result<File> {
+/// Fails if a restart could not read the configuration.
+pub(super) fn check_config_file(config: &Config) -> io::Result<()> {
     if !config.config_file.is_empty() && !file_ops::is_file(Path::new(&config.config_file))? {
         return Err(io::Error::other("its configuration file cannot be read again"));
     }
+    Ok(())
+}
+
+fn write_state(state: &RestartState, config: &Config) -> io::Result<File> {
+    check_config_file(config)?;
     let mut bytes = serde_json::to_vec(state)?;
     bytes.push(b'\n');
     bytes.extend(STDIN_TEXT.get().into_iter().flatten());
