@@ -453,6 +453,10 @@ impl KillLoop {
                 all.extend(args);
                 let reply = RawClient::connect(address).call(&all);
                 assert_eq!(reply, RespValue::Simple(b"OK".to_vec()));
+                if args[0] == "FAIL-WRITE" {
+                    // The pool only fails after the write's retries.
+                    std::thread::sleep(Duration::from_millis(610));
+                }
                 std::thread::sleep(delays[1]);
             }
             server.signal(if matches!(end, StopMethod::Term) { "TERM" } else { "KILL" });
