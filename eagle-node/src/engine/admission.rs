@@ -179,7 +179,14 @@ impl ShardEngine {
     #[inline]
     pub(super) fn storage_refusal(&self) -> Option<WriteRefusal> {
         match (self.gate.has_failed(), self.storage.is_disk_full) {
-            (false, false) => self.storage.has_unlinked_pool.then_some(WriteRefusal::PoolUnlinked),
+            (false, false) => {
+                // A replica that refused its stream would stop serving reads. In a group it must
+                // refuse, or it would count as a copy.
+                let is_refused = self.storage.has_unlinked_pool
+                    && (self.config.replica.primary.is_empty()
+                        || self.config.cluster.has_control_plane());
+                is_refused.then_some(WriteRefusal::PoolUnlinked)
+            }
             (true, _) if self.transactions.aborted.is_some() => Some(WriteRefusal::Aborted),
             (true, _) => Some(WriteRefusal::DiskError),
             (false, true) => Some(WriteRefusal::DiskFull),

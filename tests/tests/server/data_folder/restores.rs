@@ -131,6 +131,18 @@ fn writes_are_refused_while_a_pool_is_unlinked() {
 }
 
 #[test]
+fn a_replica_with_an_unlinked_pool_follows_its_primary() {
+    // A refused write would start a full sync that cannot end.
+    let (server, folder) = (start(&new_folder(), &[]), new_folder());
+    let replica = start(&folder, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
+    wait_until("the link is up", || call(&replica, "INFO replication").contains("status:up"));
+    run_in(&folder, "mv shard-01.pool away");
+    assert!(replica.wait_for_log("was deleted, moved or replaced"));
+    assert_eq!(call(&server, "MSET a 1 b 1 c 1 d 1"), "OK");
+    wait_until("the replica has the keys", || call(&replica, "EXISTS a b c d") == "4");
+}
+
+#[test]
 fn a_restore_under_a_running_server_loses_neither_state() {
     // The stop must not write its checkpoints beside the restored pools.
     let (folder, archive) = (new_folder(), new_folder());
