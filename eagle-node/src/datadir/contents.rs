@@ -28,6 +28,7 @@ use crate::{
     import::{
         files::{ImportPlan, TARGET_FILE},
         known_files::{FileFingerprint, KnownFiles},
+        placed_snapshot::is_newer_than_note,
         source::{PoolUse, own_file_suffix, restored_aof, snapshot_paths},
     },
     os::start_error::StartError,
@@ -112,6 +113,7 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
         && import.is_none()
         && let Some(plan) = ImportPlan::for_placed_snapshot(config)
         // After an error the pools may have data, and the file gets its warning.
+        && matches!(has_run_since_note(dir, &files), Ok(false))
         && matches!(holds_no_data(dir, &files), Ok(true))
     {
         (import, pools) = (Some(plan), PoolUse::None);
@@ -123,6 +125,19 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
     let marker = dir.join(index_definitions::FLUSH_MARKER);
     let recovers_flush = has_data && import.is_none() && on_file(&marker, file_ops::exists)?;
     Ok(StartupPlan { import, pools, recovers_flush, feature_version, warnings })
+}
+
+/// Whether an earlier release has used the pools since the noted stop. The snapshot may then have
+/// been there before its `FLUSHALL`.
+fn has_run_since_note(dir: &Path, files: &[PoolFile]) -> io::Result<bool> {
+    for path in files.iter().map(PoolFile::path) {
+        // Writes to persistent memory may leave the pool's time unchanged.
+        if is_newer_than_note(dir, path)? || is_newer_than_note(dir, &pools::checkpoint_path(path))?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether a cleanly stopped node has no key, function or index. No record could tell, because an

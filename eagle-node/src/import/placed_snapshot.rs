@@ -114,6 +114,11 @@ pub(crate) fn origin(config: &Config) -> SnapshotOrigin {
     }
 }
 
+/// Whether a file was written after the last note. Releases up to 0.3 do not void that.
+pub(crate) fn is_newer_than_note(dir: &Path, file: &Path) -> io::Result<bool> {
+    Ok(file.metadata()?.modified()? > dir.join(ANCHOR_FILE).metadata()?.modified()?)
+}
+
 /// Voids the note of the last stop. Call this before clients can write.
 pub(crate) fn record_start(config: &Config) -> io::Result<()> {
     let (is_unloaded, anchor) = (origin(config) != SnapshotOrigin::Unchanged, anchor_path(config));

@@ -34,7 +34,7 @@ fn flushed_server() -> (Arc<TempDir>, ServerProcess) {
 #[test]
 fn a_snapshot_that_is_not_imported_is_named_and_kept() {
     // The pools have no keys in any of these cases.
-    for case in ["function", "index", "replica", "before the stop", "in place", "damaged"] {
+    for case in ["function", "index", "replica", "before the stop", "in place", "damaged", "used"] {
         let ((folder, server), port) = (flushed_server(), free_port().to_string());
         match case {
             "function" => load_function(&server, "one"),
@@ -46,6 +46,7 @@ fn a_snapshot_that_is_not_imported_is_named_and_kept() {
         stop(server);
         match case {
             "before the stop" => {}
+            "used" => run_in(&folder, &format!("{PUT_BACK}; sleep 0.02; touch *.pool")),
             "in place" => run_in(&folder, "cp -p dump.rdb upload; cp -p upload dump.rdb"),
             "damaged" => run_in(&folder, "head -c -2000 dump.rdb >upload; mv upload dump.rdb"),
             _ => run_in(&folder, PUT_BACK),
