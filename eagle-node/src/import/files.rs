@@ -35,6 +35,8 @@ use crate::{
 };
 
 const MARKER_FILE: &str = "eagle.importing";
+/// Precedes the path in the marker of an optional import. To earlier releases it is the same path.
+const OPTIONAL_PREFIX: &str = "./";
 /// Identifies the pools that the import of a file fills. No finished directory has this file, so
 /// restoring one does not overwrite it.
 pub(crate) const TARGET_FILE: &str = "eagle.importing.pools";
@@ -148,9 +150,12 @@ impl ImportPlan {
         let dir = Path::new(&config.dir);
         let marker = if has_persistence { read_import_marker(dir)? } else { None };
         let is_retry = marker.is_some();
-        let plan = |source, is_sync: bool| {
+        let plan = |source: ImportSource, is_sync: bool| {
             let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
-            Self { source, is_retry, is_sync, interrupted, has_persistence, is_optional: false }
+            let is_optional = has_data
+                && interrupted.as_deref() == Some(source.path())
+                && marker.as_ref().is_some_and(|text| text.starts_with(OPTIONAL_PREFIX));
+            Self { source, is_retry, is_sync, interrupted, has_persistence, is_optional }
         };
         if let Some(text) = &marker
             && let Some(source) = interrupted_sync(dir, text, has_data)?
@@ -284,7 +289,9 @@ impl ImportPlan {
         if self.has_persistence && !self.is_sync {
             // A relative path stays valid in a copy of the directory.
             let (dir, path) = (Path::new(&config.dir), self.source.path());
-            write_import_marker(dir, &path.strip_prefix(dir).unwrap_or(path).to_string_lossy())?;
+            let prefix = Path::new(if self.is_optional { OPTIONAL_PREFIX } else { "" });
+            let path = prefix.join(path.strip_prefix(dir).unwrap_or(path));
+            write_import_marker(dir, &path.to_string_lossy())?;
         }
         Ok(())
     }

@@ -159,3 +159,12 @@ fn a_restore_under_a_running_server_loses_neither_state() {
     assert_eq!([call(&server, "GET key"), call(&server, "SAVE")], ["monday", "OK"]);
     assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
 }
+
+#[test]
+fn an_interrupted_import_of_a_damaged_snapshot_does_not_stop_the_start() {
+    // The retry is as optional as the first attempt.
+    let (folder, server) = flushed_server();
+    stop(server);
+    run_in(&folder, "truncate -s -2000 dump.rdb; printf ./dump.rdb >eagle.importing");
+    assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "0");
+}
