@@ -225,7 +225,7 @@ fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError
         match import.verify(config) {
             Ok(()) => report.import = import.path().map(|path| path.display().to_string()),
             Err(error) if import.is_optional() => {
-                report.warnings.push(import.failure_warning(&error))
+                report.warnings.push(import.failure_warning(&error));
             }
             Err(error) => return Err(StartError::Pools(error.to_string())),
         }

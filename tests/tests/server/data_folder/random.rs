@@ -112,9 +112,9 @@ impl FolderModel {
         let is_clean_stop = ending > 3;
         println!("clean stop: {is_clean_stop}");
         if is_clean_stop {
-            stop(server)
+            stop(server);
         } else {
-            drop(server)
+            drop(server);
         }
         self.change_folder(is_clean_stop);
     }
