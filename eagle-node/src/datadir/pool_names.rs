@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// An open pool, and the path at which the next start looks for it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct PoolName {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     file: Arc<File>,
 }
 

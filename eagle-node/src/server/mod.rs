@@ -328,7 +328,7 @@ impl ServerNode {
             has_announced_ready: false,
             supervisor,
             watchdog: CoreWatchdog::new(),
-            pool_repair: PoolRepair::new(&pools)?,
+            pool_repair: PoolRepair::new(&pools),
             job_context,
             progress: LoadProgressBar::default(),
         };

@@ -15,11 +15,10 @@
 //! A failed sync of the cluster's state file needs only the restart, which reads it from the disk.
 
 use std::{
-    fs::{self, File, Metadata},
+    fs::File,
     io::{self, Read as _, Seek as _, SeekFrom},
     ops::Range,
-    os::unix::fs::{FileExt as _, MetadataExt as _},
-    path::PathBuf,
+    os::unix::fs::FileExt as _,
     sync::{Arc, atomic::Ordering},
     thread,
     time::{Duration, Instant},
@@ -27,9 +26,9 @@ use std::{
 
 use super::restart;
 use crate::{
-    datadir::pools::Pool,
+    datadir::{pool_names::PoolName, pools::Pool},
     file_ops,
-    os::{start_error::StartError, threads::spawn_named},
+    os::threads::spawn_named,
     shared::{SharedState, shutdown::RestartReason},
 };
 
@@ -42,19 +41,15 @@ const FAILOVER_TIMEOUTS: u32 = 3;
 /// See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct PoolRepair {
-    /// The path of each shard's pool, and the device and inode of the file that its core uses.
-    files: Vec<(PathBuf, (u64, u64))>,
+    /// The pool of each shard.
+    files: Vec<PoolName>,
     has_started: bool,
 }
 
 impl PoolRepair {
-    pub(super) fn new(pools: &[Option<Pool>]) -> Result<Self, StartError> {
-        let identify = |pool: &Pool| match pool.growth_file.metadata() {
-            Ok(found) => Ok((pool.file.path().to_owned(), identity(&found))),
-            Err(error) => Err(file_ops::with_path(&error, "examine", pool.file.path())),
-        };
-        let files = pools.iter().flatten().map(identify).collect::<io::Result<_>>();
-        Ok(Self { files: files.map_err(StartError::File)?, has_started: false })
+    pub(super) fn new(pools: &[Option<Pool>]) -> Self {
+        let files = pools.iter().flatten().map(|pool| PoolName::of(&pool.file)).collect();
+        Self { files, has_started: false }
     }
 
     /// Starts the repair's thread after a failure. Call it periodically.
@@ -103,7 +98,7 @@ impl PoolRepair {
             if let Some(code) = faults.write_error(*core).or(faults.sync_error(*core)) {
                 return Err(io::Error::from_raw_os_error(code));
             }
-            let path = &self.files[core.index()].0;
+            let path = &self.files[core.index()].path;
             let file = File::options().read(true).write(true).open(path);
             file.and_then(|file| rewrite(&file, ranges))
                 .map_err(|error| file_ops::with_path(&error, "write", path))?;
@@ -113,19 +108,14 @@ impl PoolRepair {
 
     /// A restart would lose the data of a pool that was deleted or replaced.
     fn check_paths(&self) -> io::Result<()> {
-        for (path, own) in &self.files {
-            let found =
-                fs::metadata(path).map_err(|error| file_ops::with_path(&error, "find", path))?;
-            if identity(&found) != *own {
-                return Err(io::Error::other(format!("{} is another file", path.display())));
+        for pool in &self.files {
+            if pool.is_unlinked()? {
+                let path = pool.path.display();
+                return Err(io::Error::other(format!("{path} is another file, or is gone")));
             }
         }
         Ok(())
     }
-}
-
-fn identity(file: &Metadata) -> (u64, u64) {
-    (file.dev(), file.ino())
 }
 
 /// Whether a replica may still take over. It has the writes that this disk may have lost.
