@@ -419,18 +419,11 @@ impl CoreLoop {
             }
             match completion {
                 RingCompletion::Receive { tag, result, input, more } => {
-                    // A cluster primary only serves while its lease lasts.
-                    if self.core.has_lease() {
-                        // The thread may have been descheduled since the turn began.
-                        self.core.check_lease(self.handles.clock.mono_us());
-                    }
-                    if self.core.has_invalidation_receivers() {
-                        self.take_invalidations(now);
-                    }
+                    self.catch_up_before_input(now);
                     // A reset only ends the input, so that the requests before it still run.
                     let is_reset = matches!(result, Err(libc::ECONNRESET | libc::EPIPE));
                     let result = if is_reset { Ok(0) } else { result };
-                    self.on_receive_completion(tag, result, input, more, *now);
+                    self.on_receive_completion(tag, result, input, more, now);
                 }
                 RingCompletion::Send { tag, result } => self.on_send_completion(tag, result, *now),
                 RingCompletion::Accept { listener, result, more } => {
@@ -443,6 +436,19 @@ impl CoreLoop {
             }
         }
         any
+    }
+
+    /// Applies what a client may have learned before it sent the input that was just received.
+    #[inline]
+    fn catch_up_before_input(&mut self, now: &mut TurnTime) {
+        // A cluster primary only serves while its lease lasts.
+        if self.core.has_lease() {
+            // The thread may have been descheduled since the turn began.
+            self.core.check_lease(self.handles.clock.mono_us());
+        }
+        if self.core.has_invalidation_receivers() {
+            self.take_invalidations(now);
+        }
     }
 
     /// Handles a wake-up: for messages, which the turn takes anyway, or for a latency probe.

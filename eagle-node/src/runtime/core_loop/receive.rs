@@ -27,14 +27,14 @@ impl CoreLoop {
         result: Result<usize, i32>,
         input: Option<InputChunk>,
         more: bool,
-        now: TurnTime,
+        now: &mut TurnTime,
     ) {
         let (conn, connection) = self.connections.by_tag(tag);
         if !more {
             connection.receive_state = ReceiveState::Off;
         }
         if let Some(buffer) = connection.receive_buffer.take() {
-            return self.on_direct_receive(conn, buffer, result, now);
+            return self.on_direct_receive(conn, buffer, result, *now);
         }
         assert!(input.is_some() || result.unwrap_or(0) == 0, "input comes in a buffer");
         if connection.linger_bytes_left.is_some() {
@@ -46,7 +46,7 @@ impl CoreLoop {
             Ok(0) if is_open && connection.is_handshaking() => self.on_handshake_eof(conn),
             Ok(0) if is_open => {
                 connection.has_eof = true;
-                self.core.step(CoreEvent::EndOfStream { conn }, now, &mut self.actions);
+                self.core.step(CoreEvent::EndOfStream { conn }, *now, &mut self.actions);
             }
             Ok(_) => {
                 if let Some(input) = input.as_ref().filter(|_| is_open) {
@@ -69,12 +69,12 @@ impl CoreLoop {
 
     /// Handles input in one of the ring's buffers.
     #[inline]
-    fn on_input(&mut self, conn: ConnId, input: &InputChunk, more: bool, now: TurnTime) {
+    fn on_input(&mut self, conn: ConnId, input: &InputChunk, more: bool, now: &mut TurnTime) {
         let Some(connection) = self.connections.get(conn) else { return };
         let bytes = self.ring.input_bytes(input);
         let is_full = bytes.len() == ring::INPUT_BUFFER_BYTES;
         match &mut connection.tls {
-            None => self.core.step(CoreEvent::Received { conn, bytes }, now, &mut self.actions),
+            None => self.core.step(CoreEvent::Received { conn, bytes }, *now, &mut self.actions),
             Some(tls) if tls.is_handshaking() => {
                 if !tls.is_queued() {
                     self.handshakes.push(conn, tls.has_begun_handshake(), now.mono_us);
@@ -87,10 +87,10 @@ impl CoreLoop {
                     &mut self.actions,
                     &mut self.plaintext,
                     conn,
-                    now,
+                    *now,
                 );
                 let decrypted = tls.decrypt(bytes, sink);
-                self.on_decrypted(conn, decrypted, now);
+                self.on_decrypted(conn, decrypted, *now);
                 if is_full {
                     self.receive_records(conn, now);
                 }

@@ -144,17 +144,23 @@ impl CoreLoop {
 
     /// Lets rustls read the rest of a record from the socket, and further records while a long
     /// request is incomplete. That saves their copy out of the ring's buffers.
-    pub(super) fn receive_records(&mut self, conn: ConnId, now: TurnTime) {
+    pub(super) fn receive_records(&mut self, conn: ConnId, now: &mut TurnTime) {
         for _ in 0..READS_PER_TURN {
             let connection = self.connections.get(conn);
             let Some((fd, tls)) = connection.and_then(|it| it.tls_input_parts()) else { return };
             if !tls.receive(&mut SocketReader(fd)) {
                 return;
             }
+            // These bytes may have been sent after the turn began.
+            *now = self.handles.clock.now();
+            self.catch_up_before_input(now);
+            let Some(tls) = self.connections.get(conn).and_then(|it| it.tls.as_mut()) else {
+                return;
+            };
             let sink =
-                plaintext_sink(&mut self.core, &mut self.actions, &mut self.plaintext, conn, now);
+                plaintext_sink(&mut self.core, &mut self.actions, &mut self.plaintext, conn, *now);
             let decrypted = tls.decrypt(&[], sink);
-            self.on_decrypted(conn, decrypted, now);
+            self.on_decrypted(conn, decrypted, *now);
             if !self.core.wants_in_place_receive(conn) {
                 return;
             }
