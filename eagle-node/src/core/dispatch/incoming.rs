@@ -175,7 +175,9 @@ impl Core {
                 }
             }
         }
+        let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
+        self.enforce_client_memory_limit(conn, unsent);
     }
 
     /// Runs the sessions that have unexecuted requests.
