@@ -32,7 +32,7 @@ pub(crate) mod rating;
 
 use std::cmp::Reverse;
 
-use eagle_pmem::{ExtentId, Record};
+use eagle_pmem::{ExtentId, Record, RecordKind};
 use smallvec::SmallVec;
 
 use super::{access_time::AccessMetric, limit::EVICTION_WORK};
@@ -294,27 +294,38 @@ impl Shard {
             let db = self.random_database(policy);
             let mut rng = self.rng.fork();
             let entries = self.databases[usize::from(db)].key_index.sample(&mut rng);
-            for (_, entry) in candidates(entries, policy, self.evictor.config.samples) {
+            for (pos, entry) in candidates(entries, policy, self.evictor.config.samples) {
                 let extent = self.log.extent_of(offset_of(entry));
                 // On a tie, older keys are evicted first.
                 let (coldness, sequence) = match policy.order {
                     EvictionOrder::Random => (0, self.rng.u64(..)),
                     order => (self.coldness(order, entry), self.log.extent(extent).sequence()),
                 };
-                seen.push((Reverse(coldness), sequence, offset_of(entry)));
+                let bytes = self.sampled_bytes(pos, entry);
+                seen.push((Reverse(coldness), sequence, offset_of(entry), bytes));
             }
         }
         // Evict one key per `maxmemory-samples` sampled, as Redis does.
-        let count = (seen.len() / self.evictor.config.samples.max(2)).max(1);
+        let samples = self.evictor.config.samples.max(2);
+        let count = (seen.len() / samples).max(1);
         let last = count.min(seen.len()).checked_sub(1)?;
-        let (Reverse(coldness), ..) = *seen.select_nth_unstable(last).1;
+        seen.select_nth_unstable(last).0.sort_unstable();
+        // Fewer keys suffice if they have that share of the bytes. Otherwise the threshold would
+        // include small hot keys, and a walk evicts thousands of those.
+        let mut wanted = seen.iter().map(|key| key.3).sum::<u64>() / samples as u64;
+        let enough = seen[..last].iter().position(|key| {
+            wanted = wanted.saturating_sub(key.3);
+            wanted == 0
+        });
+        let last = enough.unwrap_or(last);
+        let (Reverse(coldness), ..) = seen[last];
         let mut votes = SmallVec::<[(ExtentId, u64, Reverse<u64>); 64]>::new();
-        for &(_, sequence, offset) in &seen[..count] {
+        for &(_, sequence, offset, bytes) in &seen[..=last] {
             let is_exempt = |record: Record<'_>| self.is_exempt_from_eviction(record.key());
             if has_exempt && self.log.try_read(offset).is_some_and(is_exempt) {
                 continue;
             }
-            let (extent, bytes) = (self.log.extent_of(offset), self.log.mean_record_bytes(offset));
+            let extent = self.log.extent_of(offset);
             match votes.iter_mut().find(|vote| vote.0 == extent) {
                 Some(vote) => vote.1 += bytes,
                 None => votes.push((extent, bytes, Reverse(sequence))),
@@ -324,6 +335,19 @@ impl Shard {
         let suggested = walkable.max_by_key(|&(_, bytes, age)| (bytes, age)).map(|vote| vote.0);
         let sampled_at = self.idle_clock;
         Some((EvictThreshold { policy, coldness, sampled_at, live_bytes_before: 0 }, suggested))
+    }
+
+    /// The approximate size of a sampled value. It reads nothing from the disk.
+    fn sampled_bytes(&self, pos: EntryPos, entry: IndexEntry) -> u64 {
+        /// Assumed for a value with chunks or elements, which would take too long to measure.
+        const LARGE_VALUE_BYTES: u64 = 64 << 10;
+        if self.log.has_cold_data() {
+            self.log.mean_record_bytes(offset_of(entry))
+        } else if self.log.read(offset_of(entry)).kind() == RecordKind::Head {
+            LARGE_VALUE_BYTES
+        } else {
+            self.memory_usage(FoundKey::new(&self.log, pos, entry)) as u64
+        }
     }
 
     /// Whether a walk evicts the key of this entry.

@@ -409,3 +409,18 @@ fn adjacent_keys_of_large_values_are_evicted_only_as_needed() {
         assert!(shard.stats.evicted <= 3, "{is_hash}, {is_walked}: {}", shard.stats.evicted);
     }
 }
+
+#[test]
+fn small_hot_keys_outlast_fewer_large_unused_ones() {
+    // The hot keys are the oldest. They are nine tenths of the keys, but a tenth of the bytes.
+    for in_place in [true, false] {
+        let mut fixture = LimitedShard::new(in_place, LRU);
+        fixture.turn(true);
+        for hot in 0..3000 {
+            fixture.set(format!("hot:{hot}").as_bytes(), &[3; 60], None).expect("room");
+        }
+        (0..380).for_each(|page| fixture.set_page(page, 7_000, false));
+        fixture.churn(8, 3000);
+        assert!(fixture.shard.stats.evicted > 0);
+    }
+}
