@@ -657,7 +657,7 @@ impl Shard {
 
     /// Whether a value has no dependent records.
     #[inline]
-    pub(crate) fn is_single_record(&self, found: FoundKey) -> bool {
+    fn is_single_record(&self, found: FoundKey) -> bool {
         match found.value_type() {
             ValueType::String => true,
             ValueType::SplitString | ValueType::LargeString => false,

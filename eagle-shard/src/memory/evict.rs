@@ -66,7 +66,7 @@ const THRESHOLD_KEYS: usize = 256;
 /// How long a threshold stays valid, in milliseconds. Coldness is measured in seconds.
 const THRESHOLD_TTL_MS: u64 = 500;
 
-/// A step that has freed so many bytes evicts no further value that may be large.
+/// A step that has freed so many bytes evicts no further key.
 const STEP_BYTES_MAX: u64 = 64 << 10;
 
 /// The coldness from which a compaction walk evicts keys.
@@ -364,8 +364,8 @@ impl Shard {
             && !self.is_exempt_from_eviction(self.log.read(offset_of(entry)).key())
     }
 
-    /// Whether the step must end before it evicts a value of several records. Their keys may be
-    /// adjacent, so a few records could stand for most of the data.
+    /// Whether the step must end before it evicts another key. A few adjacent records may stand
+    /// for much of the data.
     pub(crate) fn has_evicted_enough(&self, threshold: EvictThreshold) -> bool {
         !self.lazy_free.is_empty()
             || self.log.usage().bytes_live + STEP_BYTES_MAX <= threshold.live_bytes_before

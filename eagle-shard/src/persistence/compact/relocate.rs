@@ -99,7 +99,7 @@ impl Shard {
             && self.should_evict(threshold, entry)
         {
             let (db, found) = (DbId(db as u16), FoundKey::new(&self.log, pos, entry));
-            if !self.is_single_record(found) && self.has_evicted_enough(threshold) {
+            if self.has_evicted_enough(threshold) {
                 return Err(MoveBlocked);
             }
             match Availability::fetch_with_patch(&self.log, &self.patches, offset) {
