@@ -66,9 +66,10 @@ impl GroupRestore {
         self.slots.as_ref().map(|slots| slots.group)
     }
 
-    /// The last time that its chain can restore.
+    /// The time of its data. A plan for the latest data of a cluster may have an earlier target.
     pub(crate) fn until_ms(&self, catalog: &BackupCatalog) -> Result<u64, BackupError> {
-        Ok(catalog.chains_for(self.group(), self.target)?[0].until_ms)
+        let end_ms = catalog.chains_for(self.group(), self.target)?[0].until_ms;
+        Ok(if let RestoreTarget::Time(unix_ms) = self.target { unix_ms } else { end_ms })
     }
 }
 
@@ -367,5 +368,26 @@ impl ClusterCleanup {
             }
         }
         self.aof.finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::{name::ObjectKind, store::StoreListing};
+
+    #[test]
+    fn a_plan_is_as_old_as_its_target() {
+        // The chain continues after the target.
+        let id = TimelineId { group: None, start_ms: 10, random: 1 };
+        let mut listing = StoreListing::default();
+        for name in [id.first_snapshot(), id.object(ObjectKind::Segment, 0, 90)] {
+            listing.add_object(StoredObject { name, bytes: 1, stored_ms: name.unix_ms });
+        }
+        let catalog = BackupCatalog::new(listing, Vec::new());
+        for (target, until_ms) in [(RestoreTarget::Time(20), 20), (RestoreTarget::Latest, 90)] {
+            let plan = GroupRestore { target, slots: None };
+            assert_eq!(plan.until_ms(&catalog).unwrap(), until_ms);
+        }
     }
 }
