@@ -12,7 +12,7 @@
 //! | --- | --- | --- | --- |
 //! | expiry of keys | an expiry bound in the index has passed | reads only the buckets that are due | debt per expiry set |
 //! | expiry of fields | a hash's first field is due; a flush | visits only those hashes | debt per expiry set |
-//! | expiry of cold keys | a remembered key, or at least a quarter of an extent, has expired | a few reads of each byte, within `tiering-mb-per-second` | debt per expiry set |
+//! | expiry of cold keys | a remembered key, or at least a quarter of an extent, has expired | one read of a remembered key; a few of an extent, within `tiering-mb-per-second` | debt per expiry set |
 //! | freeing of cold records, postponed splits | a removal or a split needs cold records | reads only those, or their extent | debt per record |
 //! | lazy free | a flush; a large value is removed | visits each record once | debt per record |
 //! | checkpoint | `checkpoint-bytes` and the index's size were appended | writes less than the log | debt per byte |
