@@ -265,7 +265,8 @@ fn persistence(node: &InfoContext<'_>, text: &mut String) {
     let rewrite = &node.shared.snapshots.aof;
     let has_log = metrics.is_persistent && config.appendonly();
     write_field(text, "aof_enabled", u8::from(has_log));
-    write_field(text, "aof_rewrite_in_progress", u8::from(rewrite.is_pending()));
+    let is_rewriting = rewrite.is_pending() || metrics.owes_checkpoint;
+    write_field(text, "aof_rewrite_in_progress", u8::from(is_rewriting));
     write_zeros(text, &["aof_rewrite_scheduled"]);
     write_field(text, "aof_last_rewrite_time_sec", -1);
     write_field(text, "aof_current_rewrite_time_sec", -1);

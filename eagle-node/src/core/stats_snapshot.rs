@@ -61,6 +61,7 @@ impl Core {
             pmem_protection: self.shard().persistence_domain().protection(),
             pmem: self.shard().pmem_stats(),
             is_persistent: self.engine.is_persistent(),
+            owes_checkpoint: self.engine.owes_checkpoint(),
             availability: self.cluster_availability(),
             extent_bytes: self.shard().config().extent_size as u64,
             snapshot_pinned_bytes: self.shard().snapshot_pinned_bytes(),

@@ -441,6 +441,8 @@ pub struct StatsSnapshot {
     pub pmem: eagle_pmem::PmemStats,
     /// Whether acknowledged writes outlive the process.
     pub is_persistent: bool,
+    /// Whether the checkpoint of a `BGREWRITEAOF` is incomplete.
+    pub owes_checkpoint: bool,
     /// Which key commands the cluster allows.
     pub availability: ClusterAvailability,
     /// The size of an extent (the log's unit of allocation), in bytes.
@@ -555,6 +557,7 @@ impl StatsSnapshot {
         self.pmem += other.pmem;
         self.pmem_protection = self.pmem_protection.into_iter().chain(other.pmem_protection).min();
         self.is_persistent |= other.is_persistent;
+        self.owes_checkpoint |= other.owes_checkpoint;
         self.availability = self.availability.min(other.availability);
         self.has_storage_failed |= other.has_storage_failed;
         self.lacks_storage_space |= other.lacks_storage_space;

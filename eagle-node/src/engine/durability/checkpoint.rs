@@ -53,6 +53,8 @@ pub(crate) struct Checkpointer {
     retry_at_us: u64,
     /// Whether a client has requested a checkpoint.
     is_requested: bool,
+    /// Whether the one in progress began at such a request.
+    serves_request: bool,
     /// Whether the next one is due before `checkpoint-bytes` have been appended.
     pub(super) is_early: bool,
 }
@@ -108,7 +110,9 @@ impl ShardEngine {
         match self.checkpointer.stage {
             CheckpointStage::Idle if self.storage.has_unlinked_pool => {}
             CheckpointStage::Idle => {
-                if self.is_checkpoint_due(now) {
+                let is_due = self.is_checkpoint_due(now);
+                self.checkpointer.serves_request = is_due && self.checkpointer.is_requested;
+                if is_due {
                     self.shard.request_checkpoint();
                     self.background_due = true;
                     self.checkpointer.stage = CheckpointStage::Requested;
@@ -136,11 +140,27 @@ impl ShardEngine {
         }
     }
 
+    /// Whether a checkpoint that a client has requested is still to be completed.
+    pub(crate) fn owes_checkpoint(&self) -> bool {
+        let state = &self.checkpointer;
+        let is_running = state.serves_request && state.stage != CheckpointStage::Idle;
+        (is_running || state.is_requested && self.bytes_since_cut() > 0)
+            && self.is_persistent()
+            && !self.storage.has_unlinked_pool
+    }
+
+    /// The bytes that a recovery would replay.
+    fn bytes_since_cut(&self) -> u64 {
+        let position = self.shard.log_position().raw();
+        match self.checkpointer.last_cut {
+            Some(cut) => position - cut.raw(),
+            None => position + self.shard.recovery_report().bytes,
+        }
+    }
+
     fn is_checkpoint_due(&self, now: TurnTime) -> bool {
         let (state, bytes_min) = (&self.checkpointer, self.config.checkpoint_bytes);
-        let appended = self.shard.log_position().raw() - state.last_cut.map_or(0, LogPosition::raw);
-        let read = if state.last_cut.is_none() { self.shard.recovery_report().bytes } else { 0 };
-        let appended = appended + read;
+        let appended = self.bytes_since_cut();
         let has_enough_appended = bytes_min > 0
             && (appended >= bytes_min || state.is_early && appended > 0)
             && appended >= self.shard.usage().index_bytes as u64;
