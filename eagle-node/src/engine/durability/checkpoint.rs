@@ -146,6 +146,7 @@ impl ShardEngine {
         let is_running = state.serves_request && state.stage != CheckpointStage::Idle;
         (is_running || state.is_requested && self.bytes_since_cut() > 0)
             && self.is_persistent()
+            && !self.gate.has_failed()
             && !self.storage.has_unlinked_pool
     }
 

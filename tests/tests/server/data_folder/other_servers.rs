@@ -125,6 +125,20 @@ fn rewrite_aof(server: &ServerProcess) -> bool {
 }
 
 #[test]
+fn a_rewrite_is_in_progress_until_each_checkpoint_is_complete() {
+    let folder = new_folder();
+    let server = start(&folder, &["--shards", "2"]);
+    call(&server, "MSET a 1 b 2 c 3 d 4 e 5 f 6 g 7 h 8");
+    // The second rewrite has nothing to write.
+    for _ in 0..2 {
+        assert!(rewrite_aof(&server));
+        for name in ["shard-00.checkpoint", "shard-01.checkpoint"] {
+            assert!(!fs::read(folder.path().join(name)).expect("a checkpoint").is_empty());
+        }
+    }
+}
+
+#[test]
 fn imported_append_only_files_stay_current() {
     // A folder and a single file, also after a restart. Data that Redis has added since is kept.
     // So are the imported files, under another name.
