@@ -102,8 +102,8 @@ impl ShardEngine {
         }
     }
 
-    /// Requests an epoch if any transaction is unstable. It is urgent if a shutdown (`draining`)
-    /// or a writer that needs space waits for it, but not if space could merely be freed.
+    /// Requests an epoch if any transaction is unstable. It is urgent if a shutdown (`draining`),
+    /// a writer that needs space, or much garbage waits for it.
     fn request_epoch(&mut self) {
         if !self.shard.has_unstable_transactions() {
             return;

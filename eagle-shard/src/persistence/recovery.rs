@@ -226,7 +226,7 @@ impl Shard {
         self.log.waits_for_transactions()
     }
 
-    /// Whether writers will soon run out of space because dead or freed space waits for
+    /// Whether much dead or freed space, or any that writers will soon need, waits for
     /// transactions to become stable.
     #[must_use]
     pub fn space_needs_stable_transactions(&self) -> bool {

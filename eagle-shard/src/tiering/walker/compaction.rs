@@ -51,7 +51,7 @@ impl Shard {
 
     fn has_dead_percent(&self, percent: u64) -> bool {
         let usage = self.log.usage();
-        usage.bytes_dead * 100 > usage.bytes * percent
+        usage.bytes_dead * 100 > (usage.bytes - usage.bytes_tombstones) * percent
     }
 
     /// Whether the rate limit applies to the next background walk.
