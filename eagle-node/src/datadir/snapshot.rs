@@ -352,11 +352,14 @@ impl SnapshotWriter {
             tracing::info!("Background saving started");
         }
         let mut directory = Path::new(&config.dir).join(&config.snapshot_dir);
-        if self.shared.integrity.has_unlinked_pool() && self.shared.snapshots.is_writing_final() {
-            // The working directory may be gone too, or hold the snapshot of restored pools.
+        if self.shared.integrity.has_unlinked_pool() && !is_full_sync {
+            // The working directory may be gone too.
             fs::create_dir_all(&directory)
                 .map_err(|error| with_path(&error, "create the directory", &directory))?;
-            KnownFiles::read(config).replace(&[])?;
+            if self.shared.snapshots.is_writing_final() {
+                // It may hold the snapshot of restored pools.
+                KnownFiles::read(config).replace(&[])?;
+            }
         } else {
             directory = create_snapshot_dir(config, is_full_sync)?.to_owned();
         }

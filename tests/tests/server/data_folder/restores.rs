@@ -168,3 +168,12 @@ fn an_interrupted_import_of_a_damaged_snapshot_does_not_stop_the_start() {
     run_in(&folder, "truncate -s -2000 dump.rdb; printf ./dump.rdb >eagle.importing");
     assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "0");
 }
+
+#[test]
+fn save_works_without_the_folder() {
+    // The log advises it.
+    let (folder, server) = flushed_server();
+    fs::remove_dir_all(folder.path()).expect("a folder");
+    wait_until("SAVE works", || call(&server, "SAVE") == "OK");
+    assert!(fs::metadata(folder.path().join("dump.rdb")).is_ok());
+}
