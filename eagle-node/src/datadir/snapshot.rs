@@ -457,7 +457,10 @@ impl SnapshotWriter {
             );
         }
         let aof = &self.shared.snapshots.aof;
-        let done = written.and_then(|done| install::install(&temp, config, aof).map(|()| done));
+        let is_rescue =
+            self.shared.integrity.has_unlinked_pool() && self.shared.snapshots.is_writing_final();
+        let install = if is_rescue { install::install_rescue } else { install::install };
+        let done = written.and_then(|done| install(&temp, config, aof).map(|()| done));
         if done.is_err() {
             // It is useless, and the disk may be full.
             let _ = fs::remove_file(&temp);

@@ -13,6 +13,7 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -25,6 +26,10 @@ use crate::{
 };
 
 const ANCHOR_FILE: &str = "eagle.anchor";
+
+/// `dump.rdb` as of the last note, which may be deleted with the pools.
+static NOTED_SNAPSHOT: Mutex<Result<Option<FileIdentity>, io::ErrorKind>> =
+    Mutex::new(Err(io::ErrorKind::Other));
 
 /// How `dump.rdb` has come into the folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,6 +124,15 @@ pub(crate) fn is_newer_than_note(dir: &Path, file: &Path) -> io::Result<bool> {
     Ok(file.metadata()?.modified()? > dir.join(ANCHOR_FILE).metadata()?.modified()?)
 }
 
+/// Whether somebody has put `dump.rdb` there since this process has started, or last saved.
+pub(crate) fn is_placed_while_running(config: &Config) -> bool {
+    let noted = *NOTED_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner);
+    let (Ok(noted), Ok(Some(found))) = (noted, FileIdentity::of(&snapshot_paths(config)[1])) else {
+        return false;
+    };
+    noted.is_none_or(|noted| noted.ctime != found.ctime && !noted.equals_but_for_ctime(found))
+}
+
 /// Voids the note of the last stop. Call this before clients can write.
 pub(crate) fn record_start(config: &Config) -> io::Result<()> {
     let (is_unloaded, anchor) = (origin(config) != SnapshotOrigin::Unchanged, anchor_path(config));
@@ -141,7 +155,10 @@ pub(crate) fn record_clean_stop(config: &Config) {
 
 fn record(config: &Config, is_clean_stop: bool, is_unloaded: bool) {
     let write = || {
-        let (snapshot, path) = (FileIdentity::of(&snapshot_paths(config)[1])?, anchor_path(config));
+        let snapshot = FileIdentity::of(&snapshot_paths(config)[1]);
+        *NOTED_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner) =
+            snapshot.as_ref().copied().map_err(io::Error::kind);
+        let (snapshot, path) = (snapshot?, anchor_path(config));
         let mut known = KnownFiles::read(config);
         if snapshot.is_none() && !is_clean_stop && known.is_empty() {
             // Any file that appears is unknown.

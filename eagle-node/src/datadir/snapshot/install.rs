@@ -27,7 +27,7 @@ use crate::{
     import::{
         known_files::{FileFingerprint, KnownFiles, is_foreign},
         placed_snapshot::{self, SnapshotOrigin},
-        source::{loadable_files, may_share_dir, snapshot_paths},
+        source::{loadable_files, may_share_dir, redis_aof, snapshot_paths},
     },
     shared::snapshots::AofRewriteState,
 };
@@ -68,6 +68,34 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     record(None);
     placed_snapshot::record_own_snapshot(config);
     Ok(())
+}
+
+/// Installs the last snapshot of unlinked pools, unless the operator is restoring another file.
+pub(super) fn install_rescue(
+    temp: &Path,
+    config: &Config,
+    aof: &AofRewriteState,
+) -> io::Result<()> {
+    // A start might prefer an outdated AOF to the placed file.
+    if !placed_snapshot::is_placed_while_running(config) || redis_aof(config).is_some() {
+        return install(temp, config, aof);
+    }
+    let [newest, alias] = snapshot_paths(config);
+    let kept = preserved_path(&newest, "unloaded", temp)?;
+    fs::rename(temp, &kept)?;
+    tracing::warn!(
+        "'{}' was put there, and stays. The data of this server is saved as '{}'",
+        alias.display(),
+        kept.display()
+    );
+    // A start loads the later of the two, and a backup may have its old time.
+    if file_ops::is_file(&newest)?
+        && FileFingerprint::of(&newest).ok() != FileFingerprint::of(&alias).ok()
+    {
+        preserve(&newest)?;
+        file_ops::unlink(&newest)?;
+    }
+    file_ops::sync_dir(directory_of(&newest))
 }
 
 /// The temporary name of the link or copy in `dir`. An operator's upload may be `dump.rdb.new`.

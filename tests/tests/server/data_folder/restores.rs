@@ -177,3 +177,19 @@ fn save_works_without_the_folder() {
     wait_until("SAVE works", || call(&server, "SAVE") == "OK");
     assert!(fs::metadata(folder.path().join("dump.rdb")).is_ok());
 }
+
+#[test]
+fn a_snapshot_that_replaces_the_pools_of_a_running_server_is_loaded() {
+    // The server's own old snapshot does not count, even without its record.
+    for (script, keys) in [
+        ("cp dump.rdb .upload; rm -r ./*; mv .upload dump.rdb", "1000"),
+        ("rm -r shard-* eagle.*", "1"),
+    ] {
+        let (folder, server) = flushed_server();
+        assert_eq!(call(&server, "SET key friday"), "OK");
+        run_in(&folder, script);
+        stop(server);
+        assert_eq!(call(&start(&folder, &[]), "DBSIZE"), keys);
+        assert!(contains(&files_in(&folder.path().join("snapshots"), ".rdb").concat(), "friday"));
+    }
+}
