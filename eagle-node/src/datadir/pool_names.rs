@@ -8,7 +8,7 @@ use std::{
     fs::File,
     io,
     os::unix::fs::MetadataExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
 
@@ -33,7 +33,23 @@ impl PoolName {
     }
 
     pub(crate) fn is_unlinked(&self) -> io::Result<bool> {
-        let Some(named) = file_ops::metadata(&self.path)? else { return Ok(true) };
+        self.is_missing_at(&self.path)
+    }
+
+    /// The same, but the pool may have moved with all of `dir`, while nothing else has that name.
+    fn has_left(&self, dir: &Path) -> io::Result<bool> {
+        if !self.is_unlinked()? {
+            return Ok(false);
+        }
+        match self.path.strip_prefix(dir) {
+            // `dir` is the working directory, which follows a rename.
+            Ok(relative) if !file_ops::exists(dir)? => self.is_missing_at(relative),
+            _ => Ok(true),
+        }
+    }
+
+    fn is_missing_at(&self, path: &Path) -> io::Result<bool> {
+        let Some(named) = file_ops::metadata(path)? else { return Ok(true) };
         let open = self.file.metadata()?;
         Ok((named.dev(), named.ino()) != (open.dev(), open.ino()))
     }
@@ -42,10 +58,11 @@ impl PoolName {
 /// Publishes whether any pool is unlinked, and returns whether that has changed. An error changes
 /// nothing.
 pub(crate) fn check(pools: &[PoolName], shared: &SharedState) -> bool {
-    let mut has_error = false;
+    let (mut has_error, config) = (false, shared.config().1);
+    let dir = Path::new(&config.dir);
     let unlinked = pools
         .iter()
-        .find(|pool| pool.is_unlinked().inspect_err(|_| has_error = true).unwrap_or(false));
+        .find(|pool| pool.has_left(dir).inspect_err(|_| has_error = true).unwrap_or(false));
     let flag = &shared.integrity.is_pool_unlinked;
     if unlinked.is_none() && has_error
         || flag.swap(unlinked.is_some(), Ordering::AcqRel) == unlinked.is_some()

@@ -193,3 +193,14 @@ fn a_snapshot_that_replaces_the_pools_of_a_running_server_is_loaded() {
         assert!(contains(&files_in(&folder.path().join("snapshots"), ".rdb").concat(), "friday"));
     }
 }
+
+#[test]
+fn a_renamed_folder_keeps_its_data() {
+    // The stop must not leave a second copy under the old name.
+    let ((folder, server), moved) = (flushed_server(), new_folder());
+    fs::rename(folder.path(), moved.path()).expect("a folder");
+    assert_eq!(call(&server, "SET a 1"), "OK");
+    stop(server);
+    assert!(fs::metadata(folder.path()).is_err());
+    assert_eq!(call(&start(&moved, &[]), "GET a"), "1");
+}
