@@ -459,8 +459,11 @@ impl SnapshotWriter {
         let aof = &self.shared.snapshots.aof;
         let is_rescue =
             self.shared.integrity.has_unlinked_pool() && self.shared.snapshots.is_writing_final();
-        let install = if is_rescue { install::install_rescue } else { install::install };
-        let done = written.and_then(|done| install(&temp, config, aof).map(|()| done));
+        let install = || match is_rescue {
+            true => install::install_rescue(&temp, config, aof, self.shared.has_successor()),
+            false => install::install(&temp, config, aof),
+        };
+        let done = written.and_then(|done| install().map(|()| done));
         if done.is_err() {
             // It is useless, and the disk may be full.
             let _ = fs::remove_file(&temp);

@@ -242,17 +242,21 @@ pub struct HostInfo {
 const PROGRAM_BYTES_DIVISOR: u64 = 100;
 
 impl SharedState {
-    /// Whether a stop without a snapshot would lose the only copy of the data.
+    /// Whether a stop without a snapshot could lose the only copy of the data. The pools of its
+    /// replicas may be unlinked too.
     pub(crate) fn needs_rescue_snapshot(&self) -> bool {
         let config = self.config().1;
-        let has_copy = self.cluster.view().is_some_and(|view| {
-            let group = view.topology.group_of(view.me);
-            group.is_none_or(|group| group.in_sync.iter().any(|node| *node != view.me))
-        });
         self.integrity.has_unlinked_pool()
             && config.replica.primary.is_empty()
-            && !has_copy
             && !config.declines_persistence
+    }
+
+    /// Whether another node may take over, and so outdate a snapshot of this one.
+    pub(crate) fn has_successor(&self) -> bool {
+        self.cluster.view().is_some_and(|view| {
+            let group = view.topology.group_of(view.me);
+            group.is_none_or(|group| group.in_sync.iter().any(|node| *node != view.me))
+        })
     }
 
     /// Adopts the index definitions that the cluster has agreed on, unless they are already

@@ -70,26 +70,29 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     Ok(())
 }
 
-/// Installs the last snapshot of unlinked pools, unless the operator is restoring another file.
+/// Installs the last snapshot of unlinked pools. It gets a name that no start loads if the operator
+/// is restoring another file, or if another node may continue.
 pub(super) fn install_rescue(
     temp: &Path,
     config: &Config,
     aof: &AofRewriteState,
+    has_successor: bool,
 ) -> io::Result<()> {
     // A start might prefer an outdated AOF to the placed file.
-    if !placed_snapshot::is_placed_while_running(config) || redis_aof(config).is_some() {
+    let is_placed = placed_snapshot::is_placed_while_running(config) && redis_aof(config).is_none();
+    if !is_placed && !has_successor {
         return install(temp, config, aof);
     }
     let [newest, alias] = snapshot_paths(config);
     let kept = preserved_path(&newest, "unloaded", temp)?;
     fs::rename(temp, &kept)?;
     tracing::warn!(
-        "'{}' was put there, and stays. The data of this server is saved as '{}'",
-        alias.display(),
+        "The data of this server is saved as '{}', which no start loads",
         kept.display()
     );
     // A start loads the later of the two, and a backup may have its old time.
-    if file_ops::is_file(&newest)?
+    if is_placed
+        && file_ops::is_file(&newest)?
         && FileFingerprint::of(&newest).ok() != FileFingerprint::of(&alias).ok()
     {
         preserve(&newest)?;
