@@ -12,6 +12,7 @@
 //!  above BACKLOG_DEAD_PERCENT              writers wait for it
 //! ```
 //!
+//! Tombstones have the first bound too, because dropping them may take a copy of all cold data.
 //! In a pool that is low on space, compaction starts earlier and keeps pace with writers.
 
 use std::ops::ControlFlow;
