@@ -5,6 +5,8 @@ use crate::call::UnixMs;
 const PERIOD_MS: u64 = 1000;
 /// The time for which appends count as recent: that of a few syncs.
 const RECENT_MS: u64 = 250;
+/// From this mean size of a write on, faulting in its pages would be a quarter of its cost.
+const LONG_WRITE_BYTES: u64 = 8 << 10;
 /// A slice may overdraw the credit. Copies beyond this had other reasons, and are not paid back.
 const OVERDRAFT_BYTES_MAX: i64 = 4 << 20;
 
@@ -16,6 +18,8 @@ pub(super) struct WriteLoad {
     period: u64,
     /// The bytes appended in the previous period, and in this one.
     appended: [u64; 2],
+    /// Likewise, the write commands.
+    writes: [u64; 2],
     /// By how many bytes the appends exceed the copies.
     copy_credit: i64,
 }
@@ -33,10 +37,22 @@ impl WriteLoad {
         let period = now.0 / PERIOD_MS;
         if period != self.period {
             self.appended = [if period == self.period + 1 { self.appended[1] } else { 0 }, 0];
+            self.writes = [self.writes[1], 0];
             self.period = period;
         }
         self.appended[1] += appended;
         appended
+    }
+
+    /// Adds the write commands that belong to the last update.
+    pub(super) fn count_writes(&mut self, count: u64) {
+        self.writes[1] += count;
+    }
+
+    /// Whether the recent writes are long on average.
+    pub(super) fn has_long_writes(&self) -> bool {
+        let writes: u64 = self.writes.iter().sum();
+        writes > 0 && self.appended.iter().sum::<u64>() >= writes * LONG_WRITE_BYTES
     }
 
     /// The log's position at the last update.
