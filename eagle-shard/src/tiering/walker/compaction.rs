@@ -12,7 +12,7 @@
 //!  above BACKLOG_DEAD_PERCENT              writers wait for it
 //! ```
 //!
-//! Tombstones have the first bound too, because dropping them may take a copy of all cold data.
+//! Tombstones have the same bounds, because dropping them may take a copy of all cold data.
 //! In a pool that is low on space, compaction starts earlier and keeps pace with writers.
 
 use std::ops::ControlFlow;
@@ -50,9 +50,11 @@ impl Shard {
         left * 100 < self.log_bytes_max() * LOW_SPACE_PERCENT
     }
 
+    /// Whether dead records or tombstones exceed this percentage of their sum with the data.
     fn has_dead_percent(&self, percent: u64) -> bool {
         let usage = self.log.usage();
         usage.bytes_dead * 100 > (usage.bytes - usage.bytes_tombstones) * percent
+            || usage.bytes_tombstones * 100 > usage.bytes_live * percent
     }
 
     /// Whether the rate limit applies to the next background walk.

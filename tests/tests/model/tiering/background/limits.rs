@@ -210,7 +210,8 @@ fn a_queue_does_not_have_the_cold_data_copied_again_and_again() {
     host.maxmemory = Some(4 * MB);
     (0..1000).for_each(|key| host.load(&format!("SET cold:{key}"), 8000, 8));
     for job in 0..4000 {
-        host.load(&format!("SET {job:02000}"), 10, 4);
+        host.load(&format!("SET {job:02000}"), 10, 1);
+        host.turn();
         host.run(&words(&format!("DEL {job:02000}")));
         if job % 20 == 0 {
             host.load(&format!("SET cold:{}", job / 20 * 37 % 1000), 8000, 8);
