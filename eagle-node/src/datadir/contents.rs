@@ -131,13 +131,12 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
 /// been there before its `FLUSHALL`.
 fn has_run_since_note(dir: &Path, files: &[PoolFile]) -> io::Result<bool> {
     for path in files.iter().map(PoolFile::path) {
-        // Writes to persistent memory may leave the pool's time unchanged.
-        if is_newer_than_note(dir, path)? || is_newer_than_note(dir, &pools::checkpoint_path(path))?
-        {
+        if is_newer_than_note(dir, &pools::checkpoint_path(path))? {
             return Ok(true);
         }
     }
-    Ok(false)
+    // The times of the pools cannot tell, because this start has opened them for writing.
+    is_newer_than_note(dir, &dir.join(POOLS_FILE))
 }
 
 /// Whether a cleanly stopped node has no key, function or index. No record could tell, because an

@@ -46,7 +46,7 @@ fn a_snapshot_that_is_not_imported_is_named_and_kept() {
         stop(server);
         match case {
             "before the stop" => {}
-            "used" => run_in(&folder, &format!("{PUT_BACK}; sleep 0.02; touch *.pool")),
+            "used" => run_in(&folder, &format!("{PUT_BACK}; sleep 0.02; touch eagle.pools")),
             "in place" => run_in(&folder, "cp -p dump.rdb upload; cp -p upload dump.rdb"),
             "damaged" => run_in(&folder, "head -c -2000 dump.rdb >upload; mv upload dump.rdb"),
             _ => run_in(&folder, PUT_BACK),
