@@ -154,8 +154,9 @@ fn relied_upon(request: &str, reply: &RespValue) -> String {
             .chunks_exact(2)
             .map(|pair| format!("{}={}", bulk(&pair[0]), bulk(&pair[1])))
             .collect();
-        // Redis 8.8 has these too, but the oracle is Redis 7.0.
-        pairs.retain(|pair| !pair.starts_with("slowlog-entry-"));
+        // Later servers have these too, but the oracle is Redis 7.0.
+        let later = ["slowlog-entry-", "maxmemory-scripts="];
+        pairs.retain(|pair| !later.iter().any(|name| pair.starts_with(name)));
         pairs.sort();
         return pairs.join(" ");
     }

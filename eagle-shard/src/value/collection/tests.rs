@@ -641,6 +641,9 @@ fn removing_a_large_hash_touches_only_its_head() {
                 shard.run_background(now, WorkBudget { records: 100, is_idle: false });
                 slices += 1;
             }
+            // While work is left over, the next fill would count as one turn that has to pay.
+            let budget = WorkBudget { records: 100, is_idle: false };
+            assert!((0..100_000).any(|_| !shard.run_background(now, budget).has_more_work));
             shard.check().expect("the log's accounts");
             slices
         };

@@ -43,7 +43,7 @@ fn a_server_restarts_once_it_has_rewritten_its_own_pools() {
     let (pool, moved) = (node.path("data/shard-00.pool"), node.path("moved"));
     fs::rename(&pool, &moved).unwrap();
     node.call("DEBUG STORAGE OFF").unwrap();
-    await_log("not usable: cannot find");
+    await_log("is another file, or is gone");
     trial.plan.armed(|| {
         fs::rename(&moved, &pool).unwrap();
         await_log("not usable: cannot write");

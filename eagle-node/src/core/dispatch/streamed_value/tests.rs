@@ -110,6 +110,9 @@ impl StreamingFixture {
         self.step(CoreEvent::Received { conn: CLIENT, bytes: &mut request.to_vec() });
         self.end_turn();
         while self.core.has_work() {
+            if self.core.background_due() {
+                self.step(CoreEvent::Background { units: 64, idle: true });
+            }
             self.end_turn();
         }
         std::mem::take(&mut self.socket.0.lock().unwrap().received)
