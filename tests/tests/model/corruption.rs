@@ -578,7 +578,11 @@ fn corrupt_patches(range: std::ops::Range<u64>, command: fn(&mut Rng, usize) -> 
         let (before, stats) = (digest(&fixture.shard), fixture.shard.stats);
         assert!(stats.patches > 500 && stats.merged_patches > 50, "{stats:?}");
         let mut outcomes = CorruptionStats::default();
-        for attempt in 0..60 {
+        for attempt in 0..180 {
+            // Compaction decides how many trials hit only free space.
+            if attempt >= 60 && outcomes.reported > 10 {
+                break;
+            }
             let mut file = fixture.file.clone();
             let description: Vec<String> =
                 (0..rng.u8(1..4)).map(|_| corrupt(&mut rng, &mut file)).collect();
