@@ -126,6 +126,7 @@ fn rewrite_aof(server: &ServerProcess) -> bool {
 
 #[test]
 fn a_rewrite_is_in_progress_until_each_checkpoint_is_complete() {
+    // Backup scripts copy the folder as soon as `aof_rewrite_in_progress` is 0.
     let folder = new_folder();
     let server = start(&folder, &["--shards", "2"]);
     call(&server, "MSET a 1 b 2 c 3 d 4 e 5 f 6 g 7 h 8");

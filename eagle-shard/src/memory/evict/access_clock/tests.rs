@@ -174,6 +174,7 @@ fn a_key_that_is_read_during_a_checkpoint_is_not_idle() {
 
 #[test]
 fn a_start_with_the_other_metric_resets_the_stamps() {
+    // A stamp holds an idle time or an LFU count, and neither can be read as the other.
     let [lru, lfu] = ORDERS;
     for (before, after, initial) in [(lru, lfu, 5), (lfu, lru, 0)] {
         let mut cache = PersistentCache::filled(before);
