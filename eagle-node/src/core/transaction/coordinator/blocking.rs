@@ -169,7 +169,8 @@ impl Core {
         }
     }
 
-    /// Writes the command with which a client waits for the `keys` of one core.
+    /// Writes the command with which a client waits for the `keys` of one core. It must name all of
+    /// them: that core locks the named keys when it wakes the client.
     fn wait_command(
         &self,
         context: &RequestContext<'_>,
@@ -186,10 +187,16 @@ impl Core {
                 *out = wait::command_for_keys(args, &indices, remaining_ms);
                 return spec;
             }
-            // `BLMOVEM` may need several items. The source replaces the destination.
-            CommandRoute::Keys(MultiKeyPlan::BlockingMove) if !moves_one_item(spec) => {
+            // `BLMOVEM` may need several items. The source replaces a destination on another shard.
+            CommandRoute::Keys(MultiKeyPlan::BlockingMove)
+                if keys.len() > 1 || !moves_one_item(spec) =>
+            {
                 let mut own: Vec<&[u8]> = args.iter().collect();
-                (own[2], own[5]) = (own[1], seconds);
+                if keys.len() == 1 {
+                    own[2] = own[1];
+                }
+                // The timeout is the last required argument.
+                own[usize::from(spec.arity.unsigned_abs()) - 1] = seconds;
                 out.extend(own);
                 return spec;
             }

@@ -108,6 +108,36 @@ fn a_move_that_loses_its_item_keeps_its_place() {
 }
 
 #[test]
+fn a_move_within_a_shard_that_blocks_again_locks_both_keys() {
+    // After an ACL change its own core runs it. If that is not the shard's, the item expires first.
+    on_each_node(|node| {
+        let push = ["MULTI", "RPUSH {q}a x", "PEXPIRE {q}a 10", "EXEC"].map(words);
+        let cores = node.sim.cores.len();
+        for (nth, line) in
+            ["BLMOVE {q}a {q}b LEFT LEFT 0", "BRPOPLPUSH {q}a {q}b 0"].into_iter().enumerate()
+        {
+            for core in 0..cores {
+                node.set_time(TIME);
+                let (worker, producer) =
+                    (node.sim.connect((core + 1) % cores), node.sim.connect(core));
+                node.sim.deliver_in_turn(worker, &encode_all(&[words(line)]));
+                node.await_idle();
+                node.command(&format!("ACL SETUSER user{nth}{core}"));
+                node.await_idle();
+                node.sim.deliver_in_turn(producer, &encode_all(&push));
+                node.set_time(UnixMs(TIME.0 + 20));
+                replies(node, producer, 4);
+                node.await_idle();
+                node.command("RPUSH {q}a y");
+                let moved = replies(node, worker, 1);
+                assert_eq!(show(&node.command("LPOP {q}b")), moved);
+                node.command("DEL {q}a");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_client_that_a_script_wakes_takes_no_item_of_an_earlier_client() {
     // The push happens during the script, and so counts as later.
     on_each_node(|node| {
