@@ -180,6 +180,11 @@ impl LockedKeys {
         self.stage = LockStage::InOrder(0);
     }
 
+    /// Whether it was acquired by requests that wait, instead of try-locks.
+    pub(crate) fn may_have_waited(&self) -> bool {
+        matches!(self.stage, LockStage::InOrder(_))
+    }
+
     /// Records a reason why the transaction must not write.
     pub(crate) fn refuse(&mut self, refusal: WriteRefusal) {
         let refusal = Some(refusal);

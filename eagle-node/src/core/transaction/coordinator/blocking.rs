@@ -22,7 +22,7 @@ use std::sync::Arc;
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     command::{list::lmove::moves_one_item, stream::wait},
-    spec::{CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 use super::{TransactionStage, TransactionState, multi_step::MultiStepCommand};
@@ -93,6 +93,30 @@ fn pop_at_once(core: &mut Core, session: &mut Session, context: &RequestContext<
         core.serve_ready_keys(now);
     }
     true
+}
+
+/// Ends a blocking command whose client has disconnected, or was unblocked, while it waited for its
+/// locks: an item that it popped could be lost. Returns whether it has ended.
+pub(super) fn end_if_cancelled(
+    core: &mut Core,
+    index: u32,
+    state: &mut TransactionState,
+    now: TurnTime,
+) -> bool {
+    let fan_out = &core.ongoing.fan_outs[index as usize];
+    let (conn, spec) = (fan_out.conn, fan_out.meta.spec);
+    let is_cancelled = spec.flags.contains(CommandFlags::BLOCKING)
+        && !state.is_nested
+        && (fan_out.is_unblocked || !core.sessions.is_open(conn))
+        && (state.work.multi_step().was_blocked || state.locks.may_have_waited())
+        && (spec.group != CommandGroup::Stream || wait::block_ms(fan_out.args.as_args()).is_some());
+    if is_cancelled {
+        core.release_locks(&state.locks, conn);
+        let mut fan_out = core.ongoing.fan_outs.remove(index as usize);
+        let reply = fan_out.reply_override.take();
+        core.finish_blocking_command(&mut fan_out, reply, now);
+    }
+    is_cancelled
 }
 
 impl FanOutTable {

@@ -26,7 +26,7 @@ use eagle_shard::{
 };
 
 use super::{
-    TransactionStage, TransactionState, TransactionWork,
+    TransactionStage, TransactionState, TransactionWork, blocking,
     driver::{RunningCommand, StepContext, StepExchange, StepRequest, StepsOutcome},
     linked::{self, LinkLocks},
 };
@@ -230,14 +230,17 @@ impl Core {
             self.ongoing.fan_outs.store_transaction(index, state);
             return self.ongoing.parked.add_command(WakeOn::NextTick, index);
         }
-        let multi_step = state.work.multi_step();
-        if state.locks.is_refused_as_busy && multi_step.was_blocked {
+        if state.locks.is_refused_as_busy && state.work.multi_step().was_blocked {
             return self.stay_blocked(index, state);
         }
         if state.locks.error_reply.is_some() || failure.is_some() {
             let reply = state.locks.error_reply.take().unwrap_or_default();
             return self.commit_multi_step(index, state, reply, now);
         }
+        if blocking::end_if_cancelled(self, index, &mut state, now) {
+            return;
+        }
+        let multi_step = state.work.multi_step();
         state.flush = self.begin_flush(conn, &meta, state.is_nested);
         let args = std::mem::take(&mut self.ongoing.fan_outs[index as usize].args);
         let reply_bytes_max = self.sessions.output_limit.bytes(meta.reply_use);

@@ -138,6 +138,28 @@ fn a_move_within_a_shard_that_blocks_again_locks_both_keys() {
 }
 
 #[test]
+fn a_client_that_disconnects_while_it_waits_for_locks_pops_nothing() {
+    // A script has locked one of its keys. The other gets an item before or after the disconnect.
+    on_each_node(|node| {
+        for (source, other) in [("{a}1", "{b}1"), ("{b}2", "{a}2"), ("{a}3", "{c}3")] {
+            let (pop, push) =
+                (format!("BLMPOP 0 2 {source} {other} LEFT"), format!("RPUSH {source} x"));
+            for is_woken in [true, false] {
+                let blocked = is_woken.then(|| start(node, &pop));
+                let script = start(node, &format!("EVAL 'LLEN',KEYS[1] 1 {other}"));
+                let next = start(node, if is_woken { &push } else { &pop });
+                node.sim.disconnect(blocked.unwrap_or(next));
+                let producer = if is_woken { next } else { start(node, &push) };
+                replies(node, script, 1);
+                replies(node, producer, 1);
+                node.await_idle();
+                assert_eq!(show(&node.command(&format!("LPOP {source}"))), "x");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_client_that_a_script_wakes_takes_no_item_of_an_earlier_client() {
     // The push happens during the script, and so counts as later.
     on_each_node(|node| {
