@@ -7,14 +7,15 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use eagle_resp::OwnedArgs;
-use eagle_shard::{command::args::is_keyword, compact_sort::CompactSort};
+use eagle_shard::{command::args::is_keyword, compact_sort::CompactSort, slot::SlotId};
 use serde::{Deserialize, Serialize};
 
 use super::{
     catalog::{BackupCatalog, RestoreTarget},
     error::BackupError,
-    reader::BackupReader,
+    reader::{BackupReader, WriteScanner},
     restore::{GroupRestore, ReplayEvent, replay},
+    segment::{RecordKind, read_records},
     store::SegmentSpan,
 };
 use crate::{
@@ -97,6 +98,57 @@ impl GroupView {
         Err(BackupError::NotCovered(format!("The backup lacks the slots of group {group}")))
     }
 
+    /// The time that includes its last write to these slots before it learns that it owns them.
+    /// `None` if its target does. Another group has seen the commit, in this topology version.
+    fn import_end_ms(
+        &self,
+        reader: BackupReader<'_>,
+        catalog: &BackupCatalog,
+        gained: &SlotSet,
+        version: u64,
+    ) -> Result<Option<u64>, BackupError> {
+        let RestoreTarget::Time(from_ms) = self.target else { return Ok(None) };
+        let mut span = catalog.chains_for(Some(self.group), self.target)?.remove(0).segments;
+        let (timeline, end) = (span.timeline, span.sequences.end);
+        reader.store.narrow_span(&mut span, &(from_ms..=from_ms))?;
+        let (mut end_ms, mut has_commit) = (None, false);
+        for sequence in span.sequences.start..end {
+            let segment = SegmentSpan { timeline, sequences: sequence..sequence + 1 };
+            reader.read_segments(&[segment], |name, bytes| {
+                reader.progress.expect(bytes.len() as u64);
+                let mut scanner = WriteScanner::new(name);
+                read_records(name, bytes, |record| {
+                    if has_commit || record.unix_ms < from_ms {
+                        return Ok(());
+                    }
+                    if record.kind == RecordKind::Slots {
+                        let next: SlotAssignment = record.parse_json(name)?;
+                        let owned = next.owners.get(&self.group);
+                        has_commit = next.topology_version > version
+                            || owned.is_some_and(|owned| gained.without(owned).is_empty());
+                    }
+                    scanner.scan(record, |write| {
+                        if write.keys().into_iter().any(|key| gained.contains(SlotId::of(key))) {
+                            end_ms = Some(record.unix_ms + 1);
+                        }
+                        Ok(())
+                    })
+                })
+            })?;
+            if has_commit {
+                return Ok(end_ms);
+            }
+        }
+        Err(self.ends_before_import(gained))
+    }
+
+    fn ends_before_import(&self, gained: &SlotSet) -> BackupError {
+        BackupError::NotCovered(format!(
+            "The backup of group {} ends before it got the slots {gained}. Choose another time",
+            self.group
+        ))
+    }
+
     fn slots_of(&self, group: GroupId) -> SlotSet {
         self.assignment.owners.get(&group).cloned().unwrap_or_default()
     }
@@ -141,11 +193,11 @@ pub(crate) fn plan_cluster(
     let (views, errors): (Vec<_>, Vec<_>) =
         catalog.groups().into_iter().flatten().map(read).partition(Result::is_ok);
     let mut views: Vec<_> = views.into_iter().flatten().collect();
-    views.compact_sort_by_key(|view| Reverse((view.unix_ms, view.assignment.topology_version)));
     // A group that has left the cluster need not cover the target.
     let is_fatal =
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
+    complete_imports(reader, catalog, &mut views)?;
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
     let members: Vec<_> =
@@ -160,6 +212,34 @@ pub(crate) fn plan_cluster(
         }
         (plan, ..) => plan,
     }
+}
+
+/// Sorts the views, and advances each group to the end of the imports that another has seen
+/// committed. If a group's clock is ahead, it has recorded their keys with later times.
+fn complete_imports(
+    reader: BackupReader<'_>,
+    catalog: &BackupCatalog,
+    views: &mut [GroupView],
+) -> Result<(), BackupError> {
+    let mut has_changed = !views.is_empty();
+    while std::mem::take(&mut has_changed) {
+        views.compact_sort_by_key(|view| Reverse((view.unix_ms, view.assignment.topology_version)));
+        let version = views[0].assignment.topology_version;
+        // The caller reports a failed assignment.
+        let plan = assign_slots(views).unwrap_or_default();
+        for RestoredSlots { group, owned, .. } in plan.into_iter().filter_map(|part| part.slots) {
+            let Some(view) = views.iter_mut().find(|view| view.group == group) else { continue };
+            let gained = owned.without(&view.slots_of(group));
+            if !gained.is_empty()
+                && let Some(end_ms) = view.import_end_ms(reader, catalog, &gained, version)?
+            {
+                let later = GroupView::read(reader, catalog, group, RestoreTarget::Time(end_ms))?;
+                (view.target, view.assignment) = (later.target, later.assignment);
+                has_changed = true;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The snapshots of groups without a stream have different times, so a time means the last one.
@@ -193,10 +273,7 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         // Their migration is committed, so the target has their keys before it learns of that.
         let gained = newest.slots_of(view.group).without(&taken);
         if !gained.is_empty() && view.unix_ms < newest.unix_ms {
-            return Err(BackupError::NotCovered(format!(
-                "The backup of group {} ends before it got the slots {gained}. Choose another time",
-                view.group
-            )));
+            return Err(view.ends_before_import(&gained));
         }
         let owned: SlotSet = owned.iter().chain(gained.iter()).collect();
         if !owned.is_empty() || !newest.imports_of(view.group).is_empty() {
@@ -223,7 +300,65 @@ pub(super) fn undo_definition(command: &OwnedArgs) -> Option<Vec<&[u8]>> {
 
 #[cfg(test)]
 mod tests {
+    use std::{fs, path::Path};
+
     use super::*;
+    use crate::backup::{
+        name::{ObjectKind, TimelineId},
+        reader::ReadProgress,
+        segment::{SegmentRecord, SegmentWriter},
+        store::{BackupStore, StoreUrl},
+    };
+
+    struct NoProgress;
+
+    impl ReadProgress for NoProgress {
+        fn expect(&self, _: u64) {}
+        fn advance(&self, _: u64) {}
+    }
+
+    /// Stores a timeline that covers the times from 10 to 90.
+    fn write_timeline(dir: &Path, group: GroupId, records: Vec<(RecordKind, u64, Vec<u8>)>) {
+        let id = TimelineId { group: Some(group), start_ms: 10, random: 1 };
+        let name = id.object(ObjectKind::Segment, 0, 90);
+        let path = dir.join(name.to_string());
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(dir.join(id.first_snapshot().to_string()), "unread").unwrap();
+        let mut writer = SegmentWriter::create(&path, 1).unwrap();
+        for (kind, unix_ms, payload) in records {
+            writer.append(SegmentRecord { kind, unix_ms, db: 0, payload: &payload }).unwrap();
+        }
+        writer.finish(name).unwrap();
+    }
+
+    #[test]
+    fn a_group_whose_clock_is_ahead_keeps_the_keys_of_a_committed_migration() {
+        // The source records the commit at 20. The target records the key at 40, the commit at 50,
+        // and a client's write at 60.
+        let ids = [0, 1].map(|number| GroupId::new([number; 20]));
+        let slots = |unix_ms: u64, topology_version: u64| {
+            let owned =
+                if topology_version == 1 { ["3299-3300", "3301"] } else { ["3299", "3300-3301"] };
+            let owners = ids.into_iter().zip(owned.map(|it| it.parse().unwrap())).collect();
+            let empty = SlotAssignment::new(&Topology::default());
+            let assignment = SlotAssignment { owners, topology_version, ..empty };
+            (RecordKind::Slots, unix_ms, serde_json::to_vec(&assignment).unwrap())
+        };
+        let set = |unix_ms: u64| {
+            (RecordKind::Commands, unix_ms, eagle_resp::encode(&[b"SET", b"b", b"1"]))
+        };
+        let dir = tempfile::tempdir().unwrap();
+        write_timeline(dir.path(), ids[0], vec![slots(9, 1), slots(20, 2)]);
+        write_timeline(dir.path(), ids[1], vec![slots(9, 1), set(40), slots(50, 2), set(60)]);
+        let store = BackupStore::open(&StoreUrl::Folder(dir.path().into())).unwrap();
+        let catalog = BackupCatalog::load(&store, None).unwrap();
+        let reader = BackupReader { store: &store, progress: &NoProgress };
+        for (unix_ms, expected) in [(15, [15, 15]), (30, [30, 41]), (45, [45, 45])] {
+            let plan = plan_cluster(reader, &catalog, RestoreTarget::Time(unix_ms)).unwrap();
+            let times: Vec<u64> = plan.iter().map(|it| it.until_ms(&catalog).unwrap()).collect();
+            assert_eq!(times, expected);
+        }
+    }
 
     #[test]
     fn a_migrating_slot_goes_to_one_group_that_has_its_keys() {
