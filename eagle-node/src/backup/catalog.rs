@@ -200,6 +200,20 @@ impl BackupCatalog {
         self.timelines.iter().map(|timeline| timeline.id.group).collect()
     }
 
+    /// Whether a cluster has the latest data, and not a server that it has replaced or that has
+    /// replaced it. A server that began earlier may only have been left running.
+    pub(super) fn ends_with_cluster(&self) -> bool {
+        let last_times = |is_cluster: bool| {
+            let timelines = self.timelines.iter().filter(|it| it.id.group.is_some() == is_cluster);
+            timelines.map(|it| (it.until_ms(), it.id.start_ms)).max()
+        };
+        let Some((cluster_end_ms, cluster_start_ms)) = last_times(true) else { return false };
+        last_times(false).is_none_or(|(end_ms, start_ms)| {
+            let margin_ms = if start_ms > cluster_start_ms { 0 } else { CONCURRENT_MS };
+            end_ms <= cluster_end_ms.saturating_add(margin_ms)
+        })
+    }
+
     pub(super) fn timeline(&self, id: TimelineId) -> Option<&StoredTimeline> {
         self.timelines.iter().find(|timeline| timeline.id == id)
     }

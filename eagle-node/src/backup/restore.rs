@@ -94,13 +94,16 @@ pub(crate) fn plan_deployment(
     target: RestoreTarget,
 ) -> Result<Vec<GroupRestore>, BackupError> {
     let has_cluster = catalog.groups().iter().any(Option::is_some);
-    // A server may have become a cluster.
-    match catalog.chains_for(None, target) {
-        Ok(_) if has_cluster && matches!(target, RestoreTarget::Latest) => {}
-        Err(_) if has_cluster => {}
-        chains => return chains.map(|_| vec![GroupRestore { target, slots: None }]),
+    // A server may have become a cluster, or the reverse.
+    let chains = catalog.chains_for(None, target);
+    let is_cluster = match target {
+        RestoreTarget::Latest => catalog.ends_with_cluster(),
+        _ => has_cluster && chains.is_err(),
+    };
+    if is_cluster {
+        return plan_cluster(reader, catalog, target);
     }
-    plan_cluster(reader, catalog, target)
+    chains.map(|_| vec![GroupRestore { target, slots: None }])
 }
 
 /// Restores into a folder without data, which is unchanged after a failure. `marker` names an empty

@@ -202,3 +202,17 @@ fn each_listed_snapshot_of_a_cluster_restores() {
     let (_, last) = store.restore_dir(&["--until", &format_time(next_ms())]);
     assert!(last.ends_with("/1 has the slots 10000-16383"), "{last}");
 }
+
+#[test]
+fn a_server_that_replaces_a_cluster_has_the_latest_data() {
+    // The cluster's timelines stay in the store after the transfer.
+    let store = TestStore::new();
+    for node in form_cluster(&format!("--backup-url {}", store.url), "ok") {
+        stop(node, "TERM");
+    }
+    let server = store.start(&new_dir(), "", "foreign");
+    store.transfer_to(server.address());
+    run(server.address(), "SET a new");
+    stop(server, "TERM");
+    assert_eq!(call(store.restore("").address(), "GET a"), "new");
+}
