@@ -234,10 +234,15 @@ impl SpoolUploader {
         false
     }
 
-    /// Whether the store has the groups of a cluster to which this node does not belong.
+    /// Whether the store has the groups of a cluster to which this node does not belong, or the
+    /// backup of another server, which the first group of a cluster would supersede.
     fn has_other_owner(&self, store: &BackupStore, term: PrimaryTerm) -> Result<bool, BackupError> {
         let groups: Vec<GroupId> =
             store.list_folders("")?.iter().flat_map(|name| name.parse()).collect();
+        if groups.is_empty() && term.group.is_some() {
+            let (config, history) = (self.shared.config().1, ClaimHistory::read(store, None)?);
+            return Ok(self.candidate(&config, &history).check_identity(&history).is_err());
+        }
         let view = self.shared.cluster.view().filter(|_| term.group.is_some());
         let is_member =
             view.is_some_and(|view| view.topology.groups().any(|it| groups.contains(&it.id)));

@@ -216,3 +216,19 @@ fn a_server_that_replaces_a_cluster_has_the_latest_data() {
     stop(server, "TERM");
     assert_eq!(call(store.restore("").address(), "GET a"), "new");
 }
+
+#[test]
+fn a_cluster_continues_the_backup_of_a_server_only_with_its_data() {
+    // An empty cluster gets the server's URL, and then the server itself becomes a cluster.
+    let store = TestStore::new();
+    let server = store.start(&new_dir(), "", "ok");
+    run(server.address(), "SET a 1");
+    for (dir, state) in [(new_dir(), "foreign"), (stop(server, "TERM"), "ok")] {
+        let options = format!("--cluster-enabled yes --cluster-port {}", free_port());
+        let node = store.launch(&dir, &options, ServerProcess::start_at).expect("it starts");
+        assert_eq!(call(node.address(), "CLUSTER ADDSLOTSRANGE 0 16383"), "OK");
+        await_state(node.address(), state);
+        stop(node, "TERM");
+        assert_eq!(call(store.restore("").address(), "GET a"), "1");
+    }
+}
