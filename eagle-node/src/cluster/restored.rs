@@ -4,10 +4,7 @@
 //! slots. It proposes the users before it serves. Once all have joined, it proposes the rest, and
 //! removes the file.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::PathBuf};
 
 use eagle_shard::slot::SLOT_COUNT;
 use serde::{Deserialize, Serialize};
@@ -44,7 +41,7 @@ pub(crate) struct RestoredNode {
 
 impl RestoredNode {
     pub(crate) fn path(config: &Config) -> PathBuf {
-        Path::new(&config.dir).join(FILE_NAME)
+        config.data_dir().join(FILE_NAME)
     }
 
     /// The parts that apply to this kind of node, if its restore is unfinished.

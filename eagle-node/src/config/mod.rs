@@ -36,6 +36,7 @@ pub mod value;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    path::Path,
     sync::Arc,
 };
 
@@ -347,6 +348,11 @@ impl Config {
         if value != requested {
             self.values_before_auto_tuning.insert(row.name, requested);
         }
+    }
+
+    /// The directory of the files that describe the pools. `CONFIG SET dir` moves neither.
+    pub(crate) fn data_dir(&self) -> &Path {
+        Path::new(self.launch.data_dir.as_ref().unwrap_or(&self.dir))
     }
 
     /// Whether expired keys are retained, because another server decides when they expire.

@@ -104,6 +104,8 @@ pub struct LaunchSettings {
     pub pid_file: String,
     /// The group of the Unix socket, or empty.
     pub socket_group: String,
+    /// The absolute `dir` of the start, once a server with pools has entered it.
+    pub data_dir: Option<String>,
 }
 
 /// The data to import into an empty directory.

@@ -147,7 +147,7 @@ impl ImportPlan {
         has_data: bool,
         has_persistence: bool,
     ) -> Result<Option<Self>, ImportError> {
-        let dir = Path::new(&config.dir);
+        let dir = config.data_dir();
         let marker = if has_persistence { read_import_marker(dir)? } else { None };
         let is_retry = marker.is_some();
         let plan = |source: ImportSource, is_sync: bool| {
@@ -225,7 +225,7 @@ impl ImportPlan {
         shared: &SharedState,
     ) -> Result<(), ImportError> {
         let (mut loader, config) = (ShardedLoader::open(listeners, false)?, shared.config().1);
-        let path = PathBuf::from(&config.dir);
+        let path = config.data_dir().to_path_buf();
         // The file may count as loaded already.
         KnownFiles::read(&config).replace(&[]).map_err(|error| ImportError::MarkerNotRemoved {
             path: path.join(MARKER_FILE),
@@ -288,7 +288,7 @@ impl ImportPlan {
         self.set_known_files(config, &[]);
         if self.has_persistence && !self.is_sync {
             // A relative path stays valid in a copy of the directory.
-            let (dir, path) = (Path::new(&config.dir), self.source.path());
+            let (dir, path) = (config.data_dir(), self.source.path());
             let prefix = Path::new(if self.is_optional { OPTIONAL_PREFIX } else { "" });
             let path = prefix.join(path.strip_prefix(dir).unwrap_or(path));
             write_import_marker(dir, &path.to_string_lossy())?;
@@ -346,7 +346,7 @@ impl ImportPlan {
         if self.is_retry {
             tracing::warn!("An import was interrupted. It begins again");
             if let ImportSource::Rewind(_) = self.source {
-                delete_rewound_data(Path::new(&config.dir), config.databases, &mut loader)?;
+                delete_rewound_data(config.data_dir(), config.databases, &mut loader)?;
             } else {
                 loader.delete_all_data()?;
             }
@@ -374,7 +374,7 @@ impl ImportPlan {
             }
         }
         if self.has_persistence {
-            remove_import_marker(Path::new(&config.dir))?;
+            remove_import_marker(config.data_dir())?;
         }
         let (keys, expired) = (loaded.keys, loaded.expired_keys);
         let rest = match self.source {

@@ -29,6 +29,7 @@ use crate::{
         table,
     },
     core::jobs::ConfigSetArgs,
+    file_ops,
     os::{
         host::oom,
         listener::ListenConfig,
@@ -111,6 +112,12 @@ impl ProcessSettings<'_> {
             let mut changed = current.with_changes(pairs, args.is_local)?;
             if let Some(directory) = directory {
                 changed.dir = directory.display().to_string();
+                // A data directory that was renamed gets its new path this way.
+                if let Some(data_dir) = &mut changed.launch.data_dir
+                    && matches!(file_ops::exists(current.data_dir()), Ok(false))
+                {
+                    data_dir.clone_from(&changed.dir);
+                }
             }
             Ok(changed)
         };

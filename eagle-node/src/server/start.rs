@@ -91,6 +91,7 @@ pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
     preflight::enter_directory(config)?;
     if let Ok(path) = std::env::current_dir() {
         config.dir = path.display().to_string();
+        config.launch.data_dir = (config.pool != PoolMode::None).then(|| config.dir.clone());
     }
     if let Err(error) = oom::adjust(config) {
         tracing::warn!("Unable to write oom_score_adj: {error}");

@@ -387,3 +387,17 @@ fn a_killed_cluster_replica_rejoins_without_a_full_sync() {
     }
     others.iter().for_each(|node| assert_converges(primary, &node.process, full_syncs, "cluster"));
 }
+
+#[test]
+fn a_promotion_survives_a_restart_after_a_change_of_dir() {
+    // The role is stored beside the pools, where the next start reads it.
+    let (primary, replica) = start_pair(2);
+    let replica = crash(replica, &primary, &["--enable-protected-configs", "yes"], || ());
+    await_offset(&replica, number(&primary, "master_repl_offset"));
+    let other = tempfile::tempdir().expect("a directory");
+    assert_eq!(call(&replica, &format!("CONFIG SET dir {}", other.path().display())), "OK");
+    assert_eq!(call(&replica, "REPLICAOF NO ONE"), "OK");
+    wait_until(&replica, "it takes a write", || call(&replica, "SET own 1") == "OK");
+    let promoted = crash(replica, &primary, &[], || ());
+    assert_eq!(field(&mut RawClient::connect(promoted.address()), "role"), "master");
+}

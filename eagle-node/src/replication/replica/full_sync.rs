@@ -54,7 +54,7 @@ pub(super) fn full_sync(
 ) -> Result<(StreamSpool, SyncKind), LinkError> {
     let config = link.context.shared.config().1;
     tracing::info!("Copying the data of {}", link.primary);
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     if config.pool == PoolMode::None {
         return replace_data(link, connection, temp_file::create_in(dir)?, offset);
     }
@@ -75,7 +75,7 @@ fn replace_data(
     offset: u64,
 ) -> Result<(StreamSpool, SyncKind), LinkError> {
     let (config, shared) = (link.context.shared.config().1, link.context.shared.clone());
-    let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
+    let (has_persistence, dir) = (config.pool != PoolMode::None, config.data_dir());
     let (bytes, kind) = receive(link, connection, &mut file, dir)?;
     // Nothing has been applied yet, so it acknowledges offset 0.
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
@@ -173,7 +173,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u
         // The keys are deleted one by one, and must not overtake a read that is on its way to their
         // shard. The barrier follows such requests from each core to each shard.
         loader.wait_for_earlier_writes()?;
-        delete_rewound_data(Path::new(&config.dir), config.databases, &mut loader)?;
+        delete_rewound_data(config.data_dir(), config.databases, &mut loader)?;
     } else {
         loader.delete_all_data()?;
     }

@@ -19,7 +19,6 @@ use std::{
     convert::Infallible,
     io::{self, Write as _},
     net::Shutdown,
-    path::Path,
     sync::{
         Arc, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -200,9 +199,9 @@ impl RoleSwitcher {
         {
             (self.link, self.failed_steps.link) = (Some(started), None);
         }
-        self.failed_steps.synced_group.take_if(|group| {
-            write_synced_group(Path::new(&self.shared.config().1.dir), *group).is_ok()
-        });
+        self.failed_steps
+            .synced_group
+            .take_if(|group| write_synced_group(self.shared.config().1.data_dir(), *group).is_ok());
     }
 
     /// Before shutdown, asks the primary to remove this node from the in-sync set, so that no write
@@ -250,12 +249,13 @@ impl RoleSwitcher {
         }
         let config = self.shared.config().1;
         self.failed_steps.synced_group = None;
-        let write = || write_synced_group(Path::new(&config.dir), synced_group);
+        let write = || write_synced_group(config.data_dir(), synced_group);
         if config.pool != PoolMode::None
             && let Err(error) = file_ops::retry(write)
         {
             self.failed_steps.synced_group = Some(synced_group);
-            tracing::error!("'eagle.group' cannot be written in '{}': {error}", config.dir);
+            let dir = config.data_dir().display();
+            tracing::error!("'eagle.group' cannot be written in '{dir}': {error}");
         }
     }
 
@@ -271,7 +271,7 @@ impl RoleSwitcher {
             thread::sleep(STOP_POLL_INTERVAL);
         }
         let config = self.shared.config().1;
-        let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
+        let (has_persistence, dir) = (config.pool != PoolMode::None, config.data_dir());
         // After a crash the next start finds this marker file, and deletes the rest.
         let marked = if has_persistence {
             let write = || write_import_marker(dir, &format!("{FULL_SYNC_MARKER}another group"));

@@ -8,7 +8,7 @@
 use std::{
     convert::Infallible,
     io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Mutex, PoisonError},
 };
 
@@ -52,7 +52,7 @@ pub(crate) struct RoleFileError {
 }
 
 fn path_in(config: &Config) -> PathBuf {
-    Path::new(&config.dir).join(FILE_NAME)
+    config.data_dir().join(FILE_NAME)
 }
 
 fn describe(replicaof: &str) -> String {

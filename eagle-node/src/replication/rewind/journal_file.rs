@@ -73,7 +73,7 @@ pub(crate) fn request(shared: &Arc<SharedState>) {
     let shared = shared.clone();
     // Without a thread, there is no journal.
     let _ = spawn_named("journal", move || {
-        let path = Path::new(&shared.config().1.dir).join(FILE_NAME);
+        let path = shared.config().1.data_dir().join(FILE_NAME);
         let cores = shared.replicas.cores();
         match create(&path, 8 * KeyJournal::words(cores) as u64) {
             Ok(words) => {
