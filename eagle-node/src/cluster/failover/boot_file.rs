@@ -5,6 +5,9 @@
 //! ```text
 //!   BOOT SALT CLEAN    the boot ID; the incarnation XOR the first pool's ID; whether all was synced
 //! ```
+//!
+//! `CLEAN` is 1 after a clean shutdown. Otherwise it is 2 if the node has run without
+//! `sync always`, or else 0. Releases up to 0.3.0 read 2 as 0.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -20,6 +23,8 @@ pub(super) struct BootRecord {
     /// The incarnation XOR the first pool's ID, so that other pools get another incarnation.
     pub(super) salt: u64,
     pub(super) is_clean_shutdown: bool,
+    /// Whether writes may have been acknowledged before their sync.
+    pub(super) has_deferred_syncs: bool,
 }
 
 fn current_boot_id() -> String {
@@ -38,16 +43,23 @@ impl BootRecord {
 
     fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.split_whitespace().collect();
-        let [boot_id, salt, is_clean_shutdown] = fields[..] else { return None };
+        let [boot_id, salt, state] = fields[..] else { return None };
         Some(Self {
             boot_id: boot_id.to_owned(),
             salt: salt.parse().ok()?,
-            is_clean_shutdown: is_clean_shutdown == "1",
+            is_clean_shutdown: state == "1",
+            has_deferred_syncs: state == "2",
         })
     }
 
-    pub(super) fn write(dir: &Path, salt: u64, is_clean_shutdown: bool) -> io::Result<()> {
-        let text = format!("{} {salt} {}\n", current_boot_id(), u8::from(is_clean_shutdown));
+    pub(super) fn write(
+        dir: &Path,
+        salt: u64,
+        is_clean_shutdown: bool,
+        has_deferred_syncs: bool,
+    ) -> io::Result<()> {
+        let state = if is_clean_shutdown { 1 } else { 2 * u8::from(has_deferred_syncs) };
+        let text = format!("{} {salt} {state}\n", current_boot_id());
         file_ops::replace(&dir.join(FILE_NAME), text.as_bytes())
     }
 
@@ -77,7 +89,7 @@ mod tests {
         // A process crash is not a power loss.
         let dir = tempfile::tempdir().expect("a directory");
         let read = || BootRecord::read(dir.path()).unwrap().expect("a record");
-        BootRecord::write(dir.path(), 7, false).expect("written");
+        BootRecord::write(dir.path(), 7, false, false).expect("written");
         assert!(read().salt == 7 && !read().has_lost_power());
         for (text, has_lost_power) in [("before 7 1\n", false), ("before 7 0\n", true)] {
             fs::write(dir.path().join(FILE_NAME), text).expect("written");

@@ -177,8 +177,10 @@ fn find_incarnation(
         record.generation |= UNSYNCED_MASK;
         record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
     }
+    // The last process may have had another `sync`. An older release does not record it.
+    let has_deferred_syncs = boot.has_deferred_syncs || sync != SyncMode::Always;
     let has_lost_unsynced = found.had_unsafe_shutdown
-        || boot.has_lost_power() && (sync != SyncMode::Always || found.are_unprotected);
+        || boot.has_lost_power() && (has_deferred_syncs || found.are_unprotected);
     if is_copy && !boot.is_clean_shutdown {
         tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
         incarnation::new_lineage(before, entropy())
@@ -202,6 +204,8 @@ struct PositionFile {
     is_checked: bool,
     /// Iterations since the first unsynced write.
     unsynced_rounds: u64,
+    /// Whether `sync` was not `always` at some time since the last clean shutdown or reboot.
+    has_deferred_syncs: bool,
     is_closed: bool,
 }
 
@@ -210,7 +214,8 @@ impl PositionFile {
     fn store(&mut self, incarnation: u64, is_clean_shutdown: bool) -> io::Result<()> {
         // After a failure, the next iteration starts over instead of writing to a replaced file.
         self.file = None;
-        BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_clean_shutdown)?;
+        let salt = self.record.pool_id ^ incarnation;
+        BootRecord::write(&self.dir, salt, is_clean_shutdown, self.has_deferred_syncs)?;
         self.incarnation = incarnation;
         self.record.boot_changed = BootRecord::changed_at(&self.dir)?;
         let path = self.dir.join(FILE_NAME);
@@ -332,6 +337,8 @@ impl PositionRecorder {
             || recorded.is_some_and(|found| record.has_overwritten_files(boot_changed, found));
         let has_lost_power = boot.as_ref().is_some_and(BootRecord::has_lost_power)
             || found.is_some_and(|found| found.had_unsafe_shutdown);
+        let has_deferred_syncs = shared.config().1.sync() != SyncMode::Always
+            || boot.as_ref().is_some_and(|boot| boot.has_deferred_syncs && !boot.has_rebooted());
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
             find_incarnation((boot, boot_changed), found, &mut record, changes)
@@ -354,6 +361,7 @@ impl PositionRecorder {
             incarnation,
             is_checked: false,
             unsynced_rounds: 0,
+            has_deferred_syncs,
             is_closed: false,
         };
         // Without `eagle.boot` the next start could not detect a power loss.
@@ -371,7 +379,13 @@ impl PositionRecorder {
             state: Mutex::new(RecorderState { generation, ..RecorderState::default() }),
             file: Mutex::new(file),
         });
-        let weak = Arc::downgrade(&recorder);
+        recorder.spawn_thread()?;
+        Ok(recorder)
+    }
+
+    /// Starts the thread, which ends when the recorder is dropped.
+    fn spawn_thread(self: &Arc<Self>) -> io::Result<()> {
+        let weak = Arc::downgrade(self);
         spawn_named("position", move || {
             let mut has_failed = false;
             while let Some(result) = weak.upgrade().map(|recorder| recorder.record_positions()) {
@@ -382,7 +396,7 @@ impl PositionRecorder {
                 thread::sleep(WRITE_INTERVAL);
             }
         })?;
-        Ok(recorder)
+        Ok(())
     }
 
     /// The incarnation of the pools, unless they turn out to be stale when they are loaded.
@@ -448,6 +462,11 @@ impl PositionRecorder {
 
     fn record_positions(&self) -> io::Result<()> {
         let mut file = lock(&self.file);
+        if !file.has_deferred_syncs && self.shared.config().1.sync() != SyncMode::Always {
+            file.has_deferred_syncs = true;
+            // The next update then rewrites `eagle.boot`.
+            file.file = None;
+        }
         let checked = lock(&self.state).checked.clone().filter(|_| !file.is_closed);
         if let Some((checked, positions)) = checked.zip(self.shared.pool_positions.read()) {
             file.update(checked, &positions)?;
@@ -464,6 +483,33 @@ impl PositionRecorder {
         let incarnation = if file.is_checked { file.incarnation } else { self.incarnation };
         if let Err(error) = recorded.and_then(|()| file.store(incarnation, true)) {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_power_loss_is_judged_by_the_sync_mode_before_it() {
+        // The new process has `sync always` in both cases.
+        let dir = tempfile::tempdir().expect("a directory");
+        let found = PoolsAtStartup {
+            pool_id: 1,
+            files: Vec::new(),
+            had_unsafe_shutdown: false,
+            are_unprotected: false,
+        };
+        for has_deferred_syncs in [false, true] {
+            BootRecord::write(dir.path(), 0, false, has_deferred_syncs).expect("written");
+            let path = dir.path().join("eagle.boot");
+            let text = fs::read_to_string(&path).expect("readable");
+            fs::write(path, format!("earlier-{text}")).expect("written");
+            let boot = (BootRecord::read(dir.path()).expect("readable"), (0, 0));
+            let mut record = PositionRecord::default();
+            let after = find_incarnation(boot, &found, &mut record, (false, SyncMode::Always));
+            assert_eq!(after != found.pool_id, has_deferred_syncs);
         }
     }
 }
