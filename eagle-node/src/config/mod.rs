@@ -476,10 +476,11 @@ impl Config {
     }
 
     /// Milliseconds without contact after which a replication group's primary is replaced. Less
-    /// than a second would replace nodes that are merely busy.
+    /// than a second would replace nodes that are merely busy. The upper bound keeps deadlines in
+    /// microseconds from overflowing.
     #[must_use]
     pub fn failover_timeout_ms(&self) -> u64 {
-        self.cluster.node_timeout_ms.max(1_000)
+        self.cluster.node_timeout_ms.clamp(1_000, 1 << 40)
     }
 
     /// The memory limit for all clients in bytes, 0 for none. It is at least 128 KiB, so that a

@@ -285,4 +285,12 @@ mod tests {
             "a hidden directive matches its exact name"
         );
     }
+
+    #[test]
+    fn the_longest_node_timeout_fits_in_a_deadline() {
+        // Leases end at a time in microseconds.
+        let mut config = Config::default();
+        config.cluster.node_timeout_ms = i64::MAX.unsigned_abs();
+        assert!(config.failover_timeout_ms() < u64::MAX / 2_000);
+    }
 }
