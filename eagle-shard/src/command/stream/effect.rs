@@ -7,7 +7,7 @@
 
 use eagle_resp::RespValue;
 
-use super::{delete, ids, trim};
+use super::{delete, ids, read::XreadRequest, trim};
 use crate::{
     command::effect::{EffectBuffer, ExecutedCommand},
     shard::Shard,
@@ -203,7 +203,8 @@ fn propagate_read(
         RespValue::Null => Vec::new(),
         _ => return None,
     };
-    let (group, consumer) = (&executed.args[2], &executed.args[3]);
+    // Other options may precede `GROUP`.
+    let (group, consumer) = XreadRequest::parse_either(executed.args).ok()?.group_and_consumer?;
     // A consumer may be created even if nothing is delivered to it.
     for change in shard
         .changes()

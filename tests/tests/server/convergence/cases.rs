@@ -117,6 +117,17 @@ fn writes_that_fail_in_part_or_depend_on_their_order_keep_the_link() {
 }
 
 #[test]
+fn xreadgroup_is_replicated_with_its_options_in_any_order() {
+    // Of two `GROUP` options, the last one counts.
+    let (primary, replica) = pair(1);
+    send_command(&primary, "XGROUP CREATE s g 0 MKSTREAM");
+    for options in ["COUNT 1 GROUP g a", "NOACK GROUP g b", "GROUP g c GROUP g d"] {
+        pipeline(&primary, &["XADD s * f v", &format!("XREADGROUP {options} STREAMS s >")]);
+        assert_converges(&primary, &replica);
+    }
+}
+
+#[test]
 fn released_entries_have_no_owner_after_a_full_sync() {
     // In a short stream, which is restored at once, and in a long one, which is loaded by commands.
     // They are claimed in the order of their release.
