@@ -206,7 +206,7 @@ impl ShardEngine {
         // A keyless command does not check locks.
         let may_see_uncommitted =
             self.transactions.has_uncommitted_writes() && spec.keys.is_empty();
-        !self.keeps_expired_keys && !may_see_uncommitted
+        (!self.keeps_expired_keys || context.meta.is_step_of_write) && !may_see_uncommitted
     }
 
     /// Whether the command that just ran may have used keys that it does not name.

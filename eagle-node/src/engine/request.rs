@@ -128,6 +128,9 @@ pub struct RequestMeta {
     pub no_touch: bool,
     /// It is an auxiliary step of a multi-shard command, so it counts no hit or miss.
     pub is_auxiliary: bool,
+    /// It is a step of a write command. Even if it only reads, it removes the expired keys that it
+    /// finds, because replicas would use them when they run that command.
+    pub is_step_of_write: bool,
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.
     pub is_retryable_fetch: bool,
@@ -188,6 +191,7 @@ impl RequestMeta {
             unchanged_since: None,
             transaction_time: UnixMs(0),
             is_auxiliary: false,
+            is_step_of_write: false,
             is_retryable_fetch: false,
             locks_again: false,
             blocks_again: false,

@@ -127,6 +127,26 @@ fn xreadgroup_is_replicated_with_its_options_in_any_order() {
     }
 }
 
+/// Creates a set, and waits until it has expired, without a command that could remove it.
+fn add_expired_set(server: &ServerProcess, key: &str) {
+    pipeline(server, &["MULTI", &format!("SADD {key} old"), &format!("PEXPIRE {key} 1"), "EXEC"]);
+    wait_until(server, "it expires", || send_command(server, &format!("KEYS {key}*")) == "[]");
+}
+
+#[test]
+fn a_write_removes_its_expired_sources_although_reads_keep_them() {
+    // Reads keep them in import mode, as in a pause that begins during the write. `SWAPDB` makes
+    // the transaction take locks.
+    let (primary, replica) = pair(3);
+    assert_eq!(pipeline(&primary, &["SADD live new", "CONFIG SET import-mode yes"]), "OK");
+    for (nth, first) in ["PING", "SWAPDB 2 3"].repeat(6).into_iter().enumerate() {
+        add_expired_set(&primary, &format!("source{nth}"));
+        let union = format!("SUNIONSTORE result{nth} live source{nth}");
+        pipeline(&primary, &["MULTI", first, &union, "EXEC"]);
+    }
+    assert_converges(&primary, &replica);
+}
+
 #[test]
 fn released_entries_have_no_owner_after_a_full_sync() {
     // In a short stream, which is restored at once, and in a long one, which is loaded by commands.

@@ -149,6 +149,7 @@ impl<'h> CommandSteps<'_, 'h> {
             &data::stream::wait::CHECK_READY,
         ];
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));
+        meta.is_step_of_write = meta.spec.writes();
         meta.no_touch |= meta.is_auxiliary && !fetches_values(spec);
         (meta.spec, meta.db, meta.first_key) = (spec, self.db, hashes.first().copied());
         match &mut self.transport {
