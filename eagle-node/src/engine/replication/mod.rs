@@ -11,8 +11,9 @@
 //! - A multi-step command, an `EXEC` or a script propagates its changes as one transaction. The
 //!   thread buffers them until the coordinating core sends [`StreamEvent::TransactionEnd`], before
 //!   the unlock.
-//! - A key may expire or be evicted while a transaction has it locked. That is propagated with the
-//!   transaction's next command on the key, or else after the transaction.
+//! - A transaction's removal of a key that it names, or has locked exclusively, is propagated in
+//!   order. Any other removal of a locked key is propagated with the transaction's next command on
+//!   the key, or else after the transaction.
 //!
 //! While there is no replica, the shard reports no changes for this.
 
@@ -235,8 +236,13 @@ impl ShardEngine {
             stream.push(deferred.db, transaction);
         }
         for removal in self.shard.changes().expirations_and_evictions() {
-            let is_named = names_key(removal.key);
-            if !is_named && self.locks.is_locked(self.shard.key(removal.key).hashed.hash.raw()) {
+            let hash = self.shard.key(removal.key).hashed.hash.raw();
+            // A later command may move the key without naming it, as `SWAPDB` does.
+            let is_own = names_key(removal.key)
+                || transaction.is_some()
+                    && self.locks.is_write_locked(hash)
+                    && !self.locks.excludes(transaction, true, hash);
+            if !is_own && self.locks.is_locked(hash) {
                 let fields = removal.fields.iter().map(|field| Box::from(*field)).collect();
                 stream.deferred_deletions.push(DeferredDeletion {
                     db: removal.db,
@@ -245,7 +251,7 @@ impl ShardEngine {
                 });
             } else {
                 stream.commands.add_removal(&removal);
-                stream.push(removal.db, if is_named { transaction } else { transaction_of_others });
+                stream.push(removal.db, if is_own { transaction } else { transaction_of_others });
             }
         }
         if let Some((context, reply)) = executed

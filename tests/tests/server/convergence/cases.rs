@@ -148,6 +148,18 @@ fn a_write_removes_its_expired_sources_although_reads_keep_them() {
 }
 
 #[test]
+fn a_key_that_expires_in_a_transaction_is_deleted_before_its_swapdb() {
+    // `SORT` removes the key without naming it. The first `SWAPDB` takes the locks, and import mode
+    // disables active expiry.
+    let (primary, replica) = pair(1);
+    assert_eq!(pipeline(&primary, &["RPUSH list 1", "CONFIG SET import-mode yes"]), "OK");
+    add_expired_set(&primary, "weight1");
+    pipeline(&primary, &["MULTI", "SWAPDB 2 3", "SORT list BY weight*", "SWAPDB 0 1", "EXEC"]);
+    assert_eq!(pipeline(&primary, &["SWAPDB 0 1", "SADD weight1 new"]), "1");
+    assert_converges(&primary, &replica);
+}
+
+#[test]
 fn released_entries_have_no_owner_after_a_full_sync() {
     // In a short stream, which is restored at once, and in a long one, which is loaded by commands.
     // They are claimed in the order of their release.
