@@ -65,9 +65,11 @@ fn propagate_added(
     if options.trim.is_some() {
         propagate_trimmed(shard, executed, out)?;
     }
-    // A replica may have other defaults for a new stream.
+    // A replica may have other defaults for a new stream. Standard ones are only sent with the
+    // first idempotent ID, because older servers do not know the command.
     let meta = stream.metadata();
-    if meta.entries_added == 1 && meta.producers.duration_s != 0 {
+    let is_first_idempotent = options.idmp.is_some() && meta.producers.added == 1;
+    if is_first_idempotent || meta.entries_added == 1 && meta.producers.duration_s != 0 {
         let [duration, ids_max] =
             [meta.producers.duration_s(), meta.producers.ids_max()].map(|limit| limit.to_string());
         let head = [&b"XCFGSET"[..], key, b"IDMP-DURATION", duration.as_bytes()];

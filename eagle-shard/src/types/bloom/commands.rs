@@ -195,7 +195,6 @@ const ZERO_EXPANSION: NumericParam = NumericParam {
 };
 
 /// The parameters for creating a filter.
-#[derive(PartialEq)]
 struct BloomParams {
     capacity: i64,
     error: f64,
@@ -274,23 +273,19 @@ enum BloomArgs {
     Parameters,
 }
 
-/// Propagates a command that may create a filter. A replica may have other defaults, so configured
-/// ones are sent as options.
+/// Propagates a command that may create a filter. A replica may have other defaults, so those of a
+/// new filter are sent as options.
 fn propagate(shard: &Shard, args: Args<'_>, form: BloomArgs) -> Vec<OwnedArgs> {
-    let params = BloomParams::new(&shard.value_defaults);
-    if params == BloomParams::new(&ValueDefaults::STANDARD) {
+    if !shard.changes.modified().any(|change| change.event == sketch::CREATED) {
         return Vec::new();
     }
+    let params = BloomParams::new(&shard.value_defaults);
     let [capacity, error, expansion] =
         [params.capacity.to_string(), params.error.to_string(), params.expansion.to_string()];
     let expansion = [b"EXPANSION", expansion.as_bytes()];
     let mut argv: Vec<&[u8]>;
     if form != BloomArgs::Parameters {
         let has_options = form == BloomArgs::OptionsAndItems;
-        let mut options = args.iter().skip(2).take_while(|arg| !is_keyword(arg, "ITEMS"));
-        if has_options && options.any(|arg| is_keyword(arg, "NOCREATE")) {
-            return Vec::new();
-        }
         argv = vec![b"BF.INSERT", &args[1], b"CAPACITY", capacity.as_bytes()];
         argv.extend([b"ERROR", error.as_bytes()].into_iter().chain(expansion));
         // The client's options come later, and override these.

@@ -160,6 +160,18 @@ fn a_key_that_expires_in_a_transaction_is_deleted_before_its_swapdb() {
 }
 
 #[test]
+fn a_replica_follows_the_standard_defaults_of_its_primary() {
+    // With its own, the filters would be full after two items, and the stream would keep one ID.
+    let (primary, replica) = pair(1);
+    let own = "CONFIG SET bf-initial-size 2 bf-expansion-factor 0 stream-idmp-maxsize 1";
+    assert_eq!(send_command(&replica, own), "OK");
+    pipeline(&primary, &["BF.MADD a 1 2 3 4", "BF.RESERVE b 0.001 2", "BF.MADD b 1 2 3 4"]);
+    pipeline(&primary, &["XADD s IDMP p a * f v", "XADD s IDMP p b * f v"]);
+    assert_converges(&primary, &replica);
+    assert_eq!(send_command(&replica, "XINFO STREAM s"), send_command(&primary, "XINFO STREAM s"));
+}
+
+#[test]
 fn released_entries_have_no_owner_after_a_full_sync() {
     // In a short stream, which is restored at once, and in a long one, which is loaded by commands.
     // They are claimed in the order of their release.
