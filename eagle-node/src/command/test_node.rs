@@ -285,6 +285,14 @@ impl TestNode {
         self.tick();
     }
 
+    /// Hides the keys of a slot, as the target of a migration does. `None` shows them.
+    pub(super) fn hide_slot(&mut self, slot: Option<SlotId>) {
+        for core in &mut self.cores {
+            let slots = slot.map(|slot| Arc::new([slot].into_iter().collect()));
+            core.shard_mut().set_foreign_slots(slots);
+        }
+    }
+
     /// Starts or ends the write pause of a planned failover.
     pub(super) fn pause_for_handover(&mut self, is_paused: bool) {
         for core in 0..self.cores.len() {

@@ -54,6 +54,26 @@ impl Shard {
         scan_prefetched(&self.log, key_index, cursor, emit)
     }
 
+    /// Like [`Shard::scan`], for the build of a search index. It includes foreign slots, because
+    /// nothing indexes the keys of an incoming migration when it ends. Searches hide them instead.
+    pub(crate) fn scan_for_index(
+        &self,
+        db: DbId,
+        cursor: DashCursor,
+        mut emit: impl FnMut(&[u8], &'static str),
+    ) -> DashCursor {
+        let key_index = &self.databases[usize::from(db.0)].key_index;
+        scan_prefetched(&self.log, key_index, cursor, |entry| {
+            if let Some(name) = self.name_if_damaged(key_index, entry) {
+                return emit(&name, UNKNOWN_TYPE);
+            }
+            let record = self.log.read(offset_of(entry));
+            if record.expiry().is_none_or(|at| at > self.now.0) {
+                emit(record.key(), ValueType::from_entry(&self.log, entry).type_name());
+            }
+        })
+    }
+
     /// Fetches what [`Shard::scan`] or [`Shard::scan_slot`] will read, and returns the next cursor.
     /// `emit` learns of each key whether it is visited; `None` if it is not in memory.
     pub(crate) fn fetch_bucket(

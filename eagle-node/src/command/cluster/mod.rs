@@ -9,6 +9,8 @@ mod change;
 mod error;
 mod keys;
 mod migration;
+#[cfg(test)]
+mod migration_tests;
 mod scan;
 mod show;
 #[cfg(test)]

@@ -277,11 +277,12 @@ impl Shard {
         self.search = search;
     }
 
-    /// The key of an entry whose record is in memory, if it is a visible document of this kind.
+    /// The key of an entry whose record is in memory, if it is a document of this kind. As in
+    /// [`Shard::scan_for_index`], its slot may be foreign.
     fn document_key(&self, entry: IndexEntry, is_json: bool) -> Option<&[u8]> {
         let wanted = if is_json { DOCUMENT.name } else { HASH.name };
         let key = self.log.read(offset_of(entry)).key();
         let is_wanted = ValueType::from_entry(&self.log, entry).type_name() == wanted;
-        (is_wanted && !self.is_foreign_key(key)).then_some(key)
+        is_wanted.then_some(key)
     }
 }

@@ -554,7 +554,7 @@ impl Shard {
     ) -> (DashCursor, usize) {
         let (definition, mut scanned) = (&local.index.definition, 0);
         let wanted = if definition.is_json { DOCUMENT.name } else { HASH.name };
-        let next = self.scan(INDEXED_DB, cursor, self.now, |key, kind| {
+        let next = self.scan_for_index(INDEXED_DB, cursor, |key, kind| {
             scanned += 1;
             if kind == wanted && definition.covers_key(key) {
                 keys.push(key.into());
