@@ -265,7 +265,8 @@ impl Core {
                 return true;
             }
             LockStage::Initial
-                if locks.library_change.is_some() && self.shared.library_guards.has_pins() =>
+                if locks.library_change.is_some() && self.shared.library_guards.has_pins()
+                    || self.awaits_frozen_slot(locks) =>
             {
                 self.retry_command_soon(index, now);
                 return false;
@@ -278,6 +279,7 @@ impl Core {
                 let missing: SmallVec<[_; 8]> =
                     (0..locks.shards.len()).filter(is_missing).collect();
                 responses.resize(locks.shards.len(), Vec::new());
+                let fan_out = &mut self.ongoing.fan_outs[index as usize];
                 (fan_out.responses, fan_out.pending_responses) = (responses, missing.len() as u32);
                 for &nth in &missing {
                     let (to, kind) = (locks.shards[nth].0, RequestKind::TryLock(locks.range));
@@ -296,14 +298,19 @@ impl Core {
             LockStage::TriedAll | LockStage::AwaitsSlot | LockStage::InOrder(_) => {}
         }
         if locks.stage == LockStage::AwaitsSlot {
-            // The migration's barrier may have passed while this command held no lock.
-            if locks.meta.first_key.is_some_and(|key| self.is_slot_frozen(key.slot)) {
+            if self.awaits_frozen_slot(locks) {
                 self.retry_command_soon(index, now);
                 return false;
             }
             locks.restart_in_order();
         }
         self.lock_next_shard(index, locks, conn)
+    }
+
+    /// Whether a command that holds no lock must not request one yet. The barrier of its slot's
+    /// migration may have passed since its dispatch, and the target would not get its writes.
+    fn awaits_frozen_slot(&self, locks: &LockedKeys) -> bool {
+        locks.meta.first_key.is_some_and(|key| self.is_slot_frozen(key.slot))
     }
 
     /// Requests the next lock of an ordered acquisition. Returns true if there is none.
