@@ -18,3 +18,19 @@ fn an_index_build_includes_incoming_keys() {
     fixture.hide_slot(None);
     assert_eq!(fixture.call(client, "FT.SEARCH i * LIMIT 0 0"), "*1\r\n:1\r\n");
 }
+
+#[test]
+fn a_freeze_does_not_stop_a_script_halfway() {
+    // The script requests its locks before the freeze, and runs during it. One that starts later
+    // for another slot cannot write to the frozen one.
+    const EVAL: &str = "EVAL redis.call('incr',KEYS[1])return(redis.call('incr','{b}2')) 1";
+    for cores in 1..4 {
+        let mut fixture = TestNode::clustered(cores, &[]);
+        let client = fixture.connect(0);
+        assert_eq!(fixture.call(client, &format!("{EVAL} b")), ":1\r\n");
+        fixture.call_nowait(client, &format!("{EVAL} b"));
+        fixture.freeze_slot(Some(SlotId::of(b"b")));
+        assert_eq!(fixture.read(client), ":2\r\n");
+        assert!(fixture.call(client, &format!("{EVAL} f")).contains("non local key"));
+    }
+}

@@ -33,6 +33,7 @@ use eagle_shard::{
 use crate::{
     core::{
         Core,
+        cluster::slot_migration::has_frozen_slots,
         connection::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
             replies::ReplyQueue, table::is_proxy,
@@ -105,6 +106,8 @@ pub struct ScriptRun {
     pub(crate) start_unix_ms: UnixMs,
     /// The server was a primary when it started.
     pub(crate) started_on_primary: bool,
+    /// Slots were frozen for a migration when it started.
+    started_during_freeze: bool,
     /// There were too few replicas for writes when it started.
     pub(super) lacks_replicas: bool,
     /// It has run for longer than `busy-reply-threshold`.
@@ -463,6 +466,7 @@ impl Core {
             start_us: now.mono_us,
             start_unix_ms: now.unix,
             started_on_primary: self.config.replica.is_primary(),
+            started_during_freeze: has_frozen_slots(self),
             lacks_replicas: self.script_lacks_replicas(session),
             busy_guard: None,
             allowed_keys: AllowedKeys::new(scope, script_args, key_count),

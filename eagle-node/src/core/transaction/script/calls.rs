@@ -167,9 +167,13 @@ impl Core {
                 && command.iter().skip(3).any(|known| known == *key)
         };
         if !keys.iter().all(is_checked) {
-            // A slot is frozen while a migration changes its owner.
+            // A migration waits for the locks that were requested before it froze its slots. That
+            // includes those of each script which declares a key of such a slot.
+            let is_too_late = script.started_during_freeze
+                && first_declared.map(SlotId::of) != Some(slot)
+                && self.is_slot_frozen(slot);
             match self.redirect_for_keys(spec, &keys, slot_check) {
-                None if self.knows_slot_keys(slot, slot_check) && !self.is_slot_frozen(slot) => {}
+                None if self.knows_slot_keys(slot, slot_check) && !is_too_late => {}
                 // If this primary's lease (its right to serve) expires in the middle of a script,
                 // that must not leave it half done.
                 Some(SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
