@@ -150,11 +150,11 @@ impl ImportPlan {
         let dir = config.data_dir();
         let marker = if has_persistence { read_import_marker(dir)? } else { None };
         let is_retry = marker.is_some();
+        let was_optional =
+            has_data && marker.as_ref().is_some_and(|text| text.starts_with(OPTIONAL_PREFIX));
         let plan = |source: ImportSource, is_sync: bool| {
             let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
-            let is_optional = has_data
-                && interrupted.as_deref() == Some(source.path())
-                && marker.as_ref().is_some_and(|text| text.starts_with(OPTIONAL_PREFIX));
+            let is_optional = was_optional && interrupted.as_deref() == Some(source.path());
             Self { source, is_retry, is_sync, interrupted, has_persistence, is_optional }
         };
         if let Some(text) = &marker
@@ -178,6 +178,8 @@ impl ImportPlan {
             Some(ImportSource::at(path.clone())?.ok_or(ImportError::MissingSnapshot { path })?)
         } else if let Some(path) = marker.as_ref().map(|text| dir.join(text)) {
             match ImportSource::at(path.clone())? {
+                // Any other file has the data from before the pools were emptied.
+                found if was_optional => found.or(Some(ImportSource::Missing(path))),
                 // `appendonly` may select another file than at the first attempt.
                 Some(source)
                     if config.appendonly.is_none()

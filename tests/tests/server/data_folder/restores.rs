@@ -204,3 +204,16 @@ fn a_renamed_folder_keeps_its_data() {
     assert!(fs::metadata(folder.path()).is_err());
     assert_eq!(call(&start(&moved, &[]), "GET a"), "1");
 }
+
+#[test]
+fn an_interrupted_import_of_a_placed_snapshot_takes_no_other_file() {
+    // The server's own snapshot is newer, and has the flushed keys.
+    for (script, keys) in [("touch -d 2020-01-01 old; mv old dump.rdb", "1"), ("rm dump.rdb", "0")]
+    {
+        let (folder, server) = flushed_server();
+        stop(server);
+        fs::write(folder.path().join("old"), snapshot("backup")).expect("a file");
+        run_in(&folder, &format!("{script}; printf ./dump.rdb >eagle.importing"));
+        assert_eq!(call(&start(&folder, &["--appendonly", "no"]), "DBSIZE"), keys);
+    }
+}
