@@ -671,14 +671,15 @@ impl Core {
     }
 
     fn run_background_work(&mut self, units: u32, idle: bool, now: TurnTime) {
-        // No background work while loading, during shutdown or after a storage failure. Until all
-        // shards have loaded, recovery may still roll something back.
+        // Only a snapshot continues while loading, during shutdown or after a storage failure.
+        // Until all shards have loaded, recovery may still roll something back.
         if self.engine.recovery != RecoveryPhase::Open
             || !self.shared.loading.are_pools_loaded()
             || self.engine.draining
             || self.engine.gate.has_failed()
             || self.engine.storage.is_disk_full
         {
+            self.engine.shard.continue_snapshot(units as usize);
             self.engine.background_due = false;
             return;
         }

@@ -339,7 +339,10 @@ impl ServerNode {
             shared.needs_rescue_snapshot()
         };
         match event {
-            MainEvent::Signal => needs_rescue() || !shared.config().1.save.is_empty(),
+            // After a disk error, only a rescue can succeed.
+            MainEvent::Signal => {
+                needs_rescue() || !shared.config().1.save.is_empty() && self.check_storage().is_ok()
+            }
             MainEvent::Shutdown(ShutdownMode::Orderly | ShutdownMode::Immediate) => {
                 needs_rescue() && !shared.integrity.may_stop_unsaved.load(Ordering::Acquire)
             }

@@ -207,6 +207,16 @@ impl Core {
             return;
         };
         let snapshots = &self.shared.snapshots;
+        // A failed shard has writes that a restart drops. They are saved only with the last copy.
+        let is_last_copy = self.shared.integrity.has_unlinked_pool()
+            && self.shared.oversized.aborted_client.get().is_none()
+            && !self.shared.replicas.is_full_sync_snapshot(number);
+        if self.engine.has_storage_failed()
+            && !is_last_copy
+            && snapshots.in_progress() == Some(number)
+        {
+            snapshots.abort(number);
+        }
         if snapshots.in_progress() != Some(number)
             || snapshots.is_aborted(number)
             || self.engine.draining

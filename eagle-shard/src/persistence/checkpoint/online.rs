@@ -196,6 +196,13 @@ impl Shard {
         done.min(records)
     }
 
+    /// Does a slice of the current snapshot, and no work that writes to the log.
+    pub fn continue_snapshot(&mut self, records: usize) {
+        if self.snapshot_job.as_ref().is_some_and(|job| !job.is_complete) {
+            self.continue_checkpoint(records);
+        }
+    }
+
     /// Whether a checkpoint has to wait only for background work.
     fn can_start_checkpoint_soon(&self) -> bool {
         !self.config.is_memory_only

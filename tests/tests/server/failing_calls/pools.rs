@@ -87,3 +87,22 @@ fn a_member_restarts_after_a_failed_sync_of_its_cluster_state() {
     wait_until("the restart", || node.log().contains("The server restarts itself"));
     wait_until("a change", || node.call("CLUSTER ADDSLOTS 2").is_ok());
 }
+
+#[test]
+fn snapshots_and_stops_end_after_a_failed_sync() {
+    // A snapshot fails, unless the pools are gone too.
+    for is_deleted in [false, true] {
+        let trial = Trial::new(None);
+        let mut node = trial.filled_node(0, "--shards 1 --save 900 1");
+        node.call("DEBUG STORAGE FAIL-SYNC 5").unwrap();
+        node.call(&format!("CLIENT DURABILITY always; {WRITE}")).unwrap_err();
+        node.call("SAVE").unwrap_err();
+        if is_deleted {
+            fs::remove_file(node.path("data/shard-00.pool")).unwrap();
+        }
+        node.signal("TERM");
+        assert_eq!(node.await_exit().code(), Some(1));
+        node.restart();
+        assert_eq!(node.call("HGET node0:7 n").unwrap(), "7");
+    }
+}
