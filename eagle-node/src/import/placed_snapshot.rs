@@ -27,9 +27,9 @@ use crate::{
 
 const ANCHOR_FILE: &str = "eagle.anchor";
 
-/// `dump.rdb` as of the last note, which may be deleted with the pools.
-static NOTED_SNAPSHOT: Mutex<Result<Option<FileIdentity>, io::ErrorKind>> =
-    Mutex::new(Err(io::ErrorKind::Other));
+/// `dump.rdb` as of the last note, which may be deleted with the pools. `CONFIG SET` may change
+/// its path.
+static NOTED_SNAPSHOT: Mutex<Option<(PathBuf, Option<FileIdentity>)>> = Mutex::new(None);
 
 /// How `dump.rdb` has come into the folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,11 +126,18 @@ pub(crate) fn is_newer_than_note(dir: &Path, file: &Path) -> io::Result<bool> {
 
 /// Whether somebody has put `dump.rdb` there since this process has started, or last saved.
 pub(crate) fn is_placed_while_running(config: &Config) -> bool {
-    let noted = *NOTED_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner);
-    let (Ok(noted), Ok(Some(found))) = (noted, FileIdentity::of(&snapshot_paths(config)[1])) else {
+    let [_, path] = snapshot_paths(config);
+    let noted = NOTED_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let noted = noted.filter(|(noted_path, _)| *noted_path == path);
+    let (Some((_, noted)), Ok(Some(found))) = (noted, FileIdentity::of(&path)) else {
         return false;
     };
     noted.is_none_or(|noted| noted.ctime != found.ctime && !noted.equals_but_for_ctime(found))
+}
+
+/// Call this if a failed snapshot may have replaced `dump.rdb`, which must not count as placed.
+pub(crate) fn forget_snapshot() {
+    *NOTED_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner) = None;
 }
 
 /// Voids the note of the last stop. Call this before clients can write.
@@ -155,9 +162,10 @@ pub(crate) fn record_clean_stop(config: &Config) {
 
 fn record(config: &Config, is_clean_stop: bool, is_unloaded: bool) {
     let write = || {
-        let snapshot = FileIdentity::of(&snapshot_paths(config)[1]);
+        let [_, alias] = snapshot_paths(config);
+        let snapshot = FileIdentity::of(&alias);
         *NOTED_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner) =
-            snapshot.as_ref().copied().map_err(io::Error::kind);
+            snapshot.as_ref().ok().map(|identity| (alias, *identity));
         let (snapshot, path) = (snapshot?, anchor_path(config));
         let mut known = KnownFiles::read(config);
         if snapshot.is_none() && !is_clean_stop && known.is_empty() {

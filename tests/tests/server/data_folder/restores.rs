@@ -217,3 +217,18 @@ fn an_interrupted_import_of_a_placed_snapshot_takes_no_other_file() {
         assert_eq!(call(&start(&folder, &["--appendonly", "no"]), "DBSIZE"), keys);
     }
 }
+
+#[test]
+fn a_snapshot_under_another_name_does_not_make_the_old_one_placed() {
+    // Otherwise the start after the deletion would import the old one.
+    let folder = new_folder();
+    let server = start(&folder, &["--enable-protected-configs", "yes"]);
+    for name in ["other.rdb", "dump.rdb"] {
+        assert_eq!(call(&server, "SAVE"), "OK");
+        assert_eq!(call(&server, &format!("CONFIG SET dbfilename {name}")), "OK");
+    }
+    assert_eq!(call(&server, "SET key friday"), "OK");
+    run_in(&folder, "rm shard-*");
+    stop(server);
+    assert_eq!(call(&start(&folder, &[]), "GET key"), "friday");
+}
