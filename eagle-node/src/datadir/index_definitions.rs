@@ -21,7 +21,10 @@ use eagle_pmem::TransactionId;
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
-use super::pools::{file_error, on_file};
+use super::{
+    pools::{file_error, on_file},
+    transactions::UnresolvedTransactions,
+};
 use crate::{
     client::{LoopbackListeners, connection::ServerConnection},
     cluster::{ClusterChangeError, bus::search::NodeQueryError, driver::ClusterHandle},
@@ -222,11 +225,26 @@ pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChang
     Ok(0)
 }
 
+/// Stores the definitions of a marker whose transaction has committed. A resharding calls this
+/// first, because the new pools lack the marks that decide.
+pub(super) fn store_if_committed(
+    dir: &Path,
+    transactions: &UnresolvedTransactions,
+) -> Result<(), StartError> {
+    let marker = on_file(&dir.join(FLUSH_MARKER), file_ops::read)?.unwrap_or_default();
+    if parse_marker(&marker).is_some_and(|(id, _)| transactions.has_committed(id))
+        && let Some(end) = memchr::memchr(b'\n', &marker)
+    {
+        on_file(&dir.join(FILE_NAME), |path| file_ops::replace(path, &marker[end + 1..]))?;
+    }
+    Ok(())
+}
+
 /// Ends the loading of a start that has found the marker. A flush of its own has committed if
 /// database 0, which has all documents, is empty. Then it is repeated, which drops the definitions.
 ///
 /// A transaction may have written keys after its flush, so its marks in the logs decide. If an
-/// earlier start or a resharding has consumed those, the old definitions stay.
+/// earlier start has consumed those, the stored definitions stay.
 pub(crate) fn recover_flush(
     listeners: &LoopbackListeners,
     shared: &SharedState,

@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use eagle_pmem::{PoolError, PoolFile, TransactionMark};
+use eagle_pmem::{PoolError, PoolFile, TransactionId, TransactionMark};
 use eagle_shard::{
     ReplayError,
     call::UnixMs,
@@ -14,7 +14,7 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
-use crate::os::address_space::SHARD_BYTES_MAX;
+use crate::{os::address_space::SHARD_BYTES_MAX, shared::loading::is_applied};
 
 /// The settings for a pool that is only read. It reserves little more address space than its size.
 pub(crate) fn read_only_config(pool: &PoolFile) -> ShardConfig {
@@ -64,6 +64,11 @@ impl UnresolvedTransactions {
             found.stable_epoch = u64::MAX;
         }
         Ok(found)
+    }
+
+    /// Whether this transaction is among them, and has committed.
+    pub(super) fn has_committed(&self, id: TransactionId) -> bool {
+        is_applied(id, self.stable_epoch, &self.markers)
     }
 
     /// Resolves the transactions of the shard with this number, which was just opened.

@@ -62,6 +62,19 @@ pub(crate) struct FoundTransactions {
     pub marks: Vec<TransactionMark>,
 }
 
+/// Whether recovery applies a transaction, given the marks of each shard.
+pub(crate) fn is_applied(
+    id: TransactionId,
+    stable_epoch: u64,
+    marks: &[Vec<TransactionMark>],
+) -> bool {
+    let verdicts = shard::persistence::recovery::decide_transactions(stable_epoch, marks);
+    marks.iter().zip(verdicts).any(|(marks, verdict)| {
+        (0..verdict.truncate_before_mark.unwrap_or(marks.len()))
+            .any(|at| marks[at].id == id && !verdict.discarded_marks.contains(&at))
+    })
+}
+
 impl LoadingProgress {
     /// Starts loading. `loads` has one entry per core, which is true if that core has a pool to
     /// load.
@@ -208,11 +221,7 @@ impl LoadingProgress {
         let found = self.cores.iter().filter_map(|core| core.transactions.get());
         let stable_epoch = found.clone().map(|it| it.stable_epoch).max().unwrap_or_default();
         let marks: Vec<_> = found.map(|it| it.marks.clone()).collect();
-        let verdicts = shard::persistence::recovery::decide_transactions(stable_epoch, &marks);
-        marks.iter().zip(verdicts).any(|(marks, verdict)| {
-            (0..verdict.truncate_before_mark.unwrap_or(marks.len()))
-                .any(|at| marks[at].id == id && !verdict.discarded_marks.contains(&at))
-        })
+        is_applied(id, stable_epoch, &marks)
     }
 
     /// Records that a core has finished loading, with this many keys.

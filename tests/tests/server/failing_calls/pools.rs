@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use eagle_tests::wait::wait_until;
+use eagle_tests::{
+    failing_call::{CallFault, CallPlan},
+    wait::wait_until,
+};
 
 use super::fixture::Trial;
 
@@ -105,4 +108,17 @@ fn snapshots_and_stops_end_after_a_failed_sync() {
         node.restart();
         assert_eq!(node.call("HGET node0:7 n").unwrap(), "7");
     }
+}
+
+#[test]
+fn a_resharding_completes_an_interrupted_flush() {
+    // The server dies between the commit and the write of the definitions.
+    let fault = CallFault { call: "open data/eagle.search".to_owned(), nth: 1, kills: true };
+    let trial = Trial { plan: CallPlan::new(Some(&fault)), ..Trial::new(None) };
+    let mut node = trial.filled_node(0, "");
+    let flush = "MULTI; FLUSHALL; FT.CREATE new SCHEMA n NUMERIC; HSET key n 7; EXEC";
+    trial.plan.armed(|| node.call(flush)).unwrap_err();
+    "--shards 3".clone_into(&mut node.options);
+    node.restart();
+    assert_eq!(node.call("HGET key n; FT._LIST").unwrap(), "7 new");
 }
