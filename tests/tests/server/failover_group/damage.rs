@@ -1,5 +1,7 @@
 //! A group heals a damaged key from a sound copy, and never discards a better one.
 
+use std::fs;
+
 use super::fixture::{LONG_TIMEOUT, TestGroup};
 use crate::damage::flip_bit;
 
@@ -139,4 +141,24 @@ fn a_member_with_a_damaged_state_file_joins_as_a_new_node() {
     group.wait_for_voters();
     assert_ne!(group.call(node, "CLUSTER MYID"), id);
     group.wait_for_reply(node, "GET account", "balance=1000");
+}
+
+#[test]
+fn a_primary_saves_its_data_if_all_pools_are_deleted() {
+    // The suspended replicas stay in sync, so the file gets a name that no start loads.
+    let mut group = TestGroup::formed(&[&LONG_TIMEOUT[..], &["--shutdown-timeout", "0"]].concat());
+    let (primary, reply) = group.on_primary("SET key friday");
+    assert_eq!(reply, "OK");
+    (0..3).filter(|node| *node != primary).for_each(|node| group.signal(node, "STOP"));
+    for dir in &group.dirs {
+        fs::remove_file(dir.path().join("shard-00.pool")).expect("a pool");
+    }
+    group.stop(primary, "TERM");
+    group.kill_all();
+    let files = fs::read_dir(group.dirs[primary].path().join("snapshots")).expect("a folder");
+    let mut paths = files.flatten().map(|file| file.path().display().to_string());
+    let saved = paths.find(|path| path.contains("-unloaded-")).expect("a snapshot");
+    group.lose_disk(primary);
+    assert!(group.try_start(primary, &["--load-snapshot".to_owned(), saved]));
+    group.wait_for_reply(primary, "GET key", "friday");
 }
