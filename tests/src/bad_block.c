@@ -21,9 +21,16 @@ static off_t find_bad_page(int fd, off_t start, size_t len) {
     return stat(stand_in(), &flag) || flag.st_size > 0 ? -1 : page;
 }
 
+static int is_on_disk(int fd) {
+    struct stat file;
+    return fd >= 0 && getenv("BAD_BLOCK_ON_DISK") && fstat(fd, &file) == 0 &&
+           file.st_ino == strtoull(getenv("BAD_BLOCK_INODE"), 0, 10);
+}
+
 void *mmap(void *address, size_t len, int access, int flags, int fd, off_t start) {
-    // Any file then counts as persistent memory.
-    char *mapped = (char *)syscall(SYS_mmap, address, len, access, flags & ~MAP_SYNC, fd, start);
+    // Any other file then counts as persistent memory.
+    if (!is_on_disk(fd)) flags &= ~MAP_SYNC;
+    char *mapped = (char *)syscall(SYS_mmap, address, len, access, flags, fd, start);
     off_t page = mapped == MAP_FAILED ? -1 : find_bad_page(fd, start, len);
     if (page >= 0) {
         int empty = open(stand_in(), O_RDWR);

@@ -1,7 +1,8 @@
 //! An unreadable page in a file, for server processes that preload `bad_block.c`.
 //!
 //! An access through a mapping raises SIGBUS, and `pread` fails, until `pwrite` replaces the page.
-//! Such a process can also use `pool dax` on any file system.
+//! Such a process can also use `pool dax` on any file system. With the variable
+//! `BAD_BLOCK_ON_DISK`, the block's own file stays an ordinary one.
 
 use std::{
     fs::File,

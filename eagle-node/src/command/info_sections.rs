@@ -408,7 +408,8 @@ fn pmem_lines(node: &InfoContext<'_>, text: &mut String) {
         return;
     };
     write_field(text, "eagle_pmem_persistence_domain", protection.name());
-    write_field(text, "eagle_pmem_survives_power_failure", u8::from(protection.is_durable()));
+    let is_durable = protection.is_durable() && node.metrics.pool_mode != "file";
+    write_field(text, "eagle_pmem_survives_power_failure", u8::from(is_durable));
     if let Some((count, has_changed)) = node.shared.unsafe_shutdowns.get() {
         write_field(text, "eagle_pmem_unsafe_shutdowns", count);
         write_field(text, "eagle_pmem_last_shutdown_unsafe", u8::from(*has_changed));

@@ -140,6 +140,7 @@ impl ShardEngine {
         }
         shard.set_format_limit(shared.features.pool_format.clone());
         shared.physical_memory.add_shard(shard.config().extent_size);
+        shared.sync_positions.set_on_pmem(id, commit == CommitMode::Immediate);
         let (position, config) = (shard.log_position(), shared.config().1);
         Self {
             id,

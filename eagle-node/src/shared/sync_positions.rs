@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use eagle_pmem::LogPosition;
+use eagle_pmem::{LogPosition, ShardSet};
 
 use crate::origin::CoreId;
 
@@ -21,6 +21,7 @@ struct ShardPositions {
     required: PaddedPosition,
     synced: AtomicU64,
     has_failed: AtomicBool,
+    is_on_pmem: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +33,21 @@ impl SyncPositions {
     #[must_use]
     pub fn new(cores: u16) -> Self {
         Self { shards: (0..cores).map(|_| ShardPositions::default()).collect(), ..Self::default() }
+    }
+
+    /// Records whether a shard's pool is on persistent memory, before the node serves.
+    pub(crate) fn set_on_pmem(&self, core: CoreId, is_on_pmem: bool) {
+        if let Some(shard) = self.shards.get(core.index()) {
+            shard.is_on_pmem.store(is_on_pmem, Ordering::Release);
+        }
+    }
+
+    /// Whether some of these shards are on persistent memory, and others are not.
+    pub(crate) fn has_mixed_media(&self, shards: &ShardSet) -> bool {
+        let known = shards.iter().filter_map(|shard| self.shards.get(usize::from(shard)));
+        let mut media = known.map(|shard| shard.is_on_pmem.load(Ordering::Acquire));
+        let first = media.next();
+        media.any(|other| Some(other) != first)
     }
 
     /// Makes all sync rounds that begin from now on wait for a shard's log up to `position`.

@@ -4,6 +4,7 @@
 use std::{fs, os::unix::fs::MetadataExt as _, process::Command};
 
 use eagle_tests::{
+    bad_block::BadBlock,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
     wait::wait_until,
@@ -83,6 +84,31 @@ fn a_pool_is_aligned_to_huge_pages_and_returns_its_space() {
         fill(&server, megabytes);
         server = restart(server, next);
     }
+}
+
+#[test]
+fn a_pool_on_a_disk_rolls_back_no_write_on_pmem() {
+    // One of two pools has DAX. The loss of the other's stage stands in for a power failure.
+    let mut server = ServerProcess::eagledb(&options("--shards 2"));
+    ServerProcess::kill_all([&mut server]);
+    let (dir, pool) = (server.dir_handle(), server.dir().join("shard-01.pool"));
+    let block = BadBlock::new(&pool, 0);
+    block.set_failing(false);
+    let mut variables = block.variables().to_vec();
+    variables.push(("BAD_BLOCK_ON_DISK", "1"));
+    let (port, mixed) = (eagle_tests::ports::free_port(), options("--pool auto --sync no"));
+    server = ServerProcess::start_at(&eagledb_path(), &dir, port, &variables, &mixed)
+        .expect("it starts");
+    let mut client = connect(&server);
+    assert_eq!(info_field(&client.text("INFO"), "eagle_pool_mode"), "file");
+    assert_eq!(info(&server, "eagle_pmem_survives_power_failure"), 0);
+    for command in ["MSET a 1 b 1 c 1 d 1 e 1", "MSET f 1 g 1 h 1 i 1 j 1"] {
+        assert_eq!(client.text(command), "OK");
+    }
+    ServerProcess::kill_all([&mut server]);
+    fs::remove_file(pool.with_extension("stage")).expect("a stage");
+    server = ServerProcess::start_in(&eagledb_path(), &dir, &options("--shards 2"));
+    assert_eq!(connect(&server).text("DBSIZE"), "10");
 }
 
 #[test]

@@ -554,6 +554,10 @@ impl StatsSnapshot {
         self.unsent_bytes_max = self.unsent_bytes_max.max(other.unsent_bytes_max);
         self.paused = self.paused.or(other.paused);
         self.storage.add(&other.storage);
+        // With mixed media, the weaker one counts.
+        if other.pool_mode == "file" {
+            self.pool_mode = other.pool_mode;
+        }
         self.pmem += other.pmem;
         self.pmem_protection = self.pmem_protection.into_iter().chain(other.pmem_protection).min();
         self.is_persistent |= other.is_persistent;
