@@ -194,9 +194,7 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
         nodes = unconfirmed;
         let Some(view) = shared.cluster.view() else { return true };
         let is_recent = |link: &NodeLink| {
-            // This node knows of no silence before its start.
-            let seen_ms = link.last_seen_unix_ms.max(link.since_unix_ms);
-            unix_ms() < seen_ms.max(shared.started_unix_ms).saturating_add(timeout_ms)
+            link.overdue_ms < timeout_ms || unix_ms().abs_diff(link.since_unix_ms) < timeout_ms
         };
         nodes.retain(|node| {
             view.links.get(node).is_some_and(is_recent) && !view.topology.slots_of(*node).is_empty()

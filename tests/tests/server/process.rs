@@ -11,6 +11,7 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_tests::{
     clock::TestClock,
+    cluster::ClusterNode,
     is_long,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::{RawClient, encode},
@@ -527,4 +528,29 @@ fn memory_stays_within_maxmemory_while_several_times_as_much_is_written() {
     assert_eq!(conn.call(&["CONFIG", "SET", "maxmemory", "16mb"]), ok());
     wait_until("the limit is reached", || info_number(&mut conn, "used_memory") <= 16 << 20);
     assert!(matches!(conn.call(&["DBSIZE"]), RespValue::Integer(keys) if keys > 10_000));
+}
+
+#[test]
+fn a_silent_node_is_detected_whatever_the_wall_clock_does() {
+    // Its connections stay open, so only the time since its last heartbeat shows the failure.
+    let (clock, other) = (TestClock::new(), ClusterNode::start(&[]));
+    let bus_port = eagle_tests::ports::free_port().to_string();
+    let options = ["--cluster-enabled", "yes", "--cluster-port", &bus_port];
+    let node = ServerProcess::eagledb_with(&clock.variables(), &options);
+    let mut client = RawClient::connect(node.address());
+    let ports = [other.process.port(), other.bus_port].map(|port| port.to_string());
+    let meet = ["CLUSTER", "MEET", "127.0.0.1", &ports[0], &ports[1]];
+    wait_until("the nodes meet", || client.call(&meet) == ok());
+    let mut link_is = |state: &str| {
+        let reply = client.call_raw(&[b"CLUSTER", b"NODES"]);
+        String::from_utf8_lossy(&reply).lines().any(|line| {
+            let fields: Vec<&str> = line.split(' ').collect();
+            fields.get(7) == Some(&state) && fields[5] != "0" && !line.contains("myself")
+        })
+    };
+    wait_until("a heartbeat arrives", || link_is("connected"));
+    other.process.signal("STOP");
+    clock.set_back(Duration::from_secs(600));
+    wait_until("the link is down", || link_is("disconnected"));
+    other.process.signal("CONT");
 }

@@ -67,10 +67,9 @@ impl ClusterThread {
     /// the addresses in `cluster-join`, and the address that this node has left. This is how nodes
     /// find each other if all come back at other addresses at once.
     fn addresses_of_lost_nodes(&self, topology: &Topology) -> Vec<NodeAddress> {
-        let (me, now) = (self.control_plane.id(), unix_ms());
+        let me = self.control_plane.id();
         let is_lost = |node: &&TopologyNode| {
-            let last_heard = self.last_heard.get(&node.id).copied().unwrap_or_default();
-            node.id != me && now.saturating_sub(last_heard) > LOST_NODE_SILENCE_MS
+            node.id != me && self.silence_ms(node.id).is_none_or(|ms| ms > LOST_NODE_SILENCE_MS)
         };
         let lost: Vec<&TopologyNode> = topology.nodes().filter(is_lost).collect();
         if lost.is_empty() {
@@ -99,7 +98,7 @@ impl ClusterThread {
             Some(status) => self.control_plane.record_status(node, status),
             None => self.control_plane.withdraw_candidate(node),
         }
-        self.last_heard.insert(node, unix_ms());
+        self.last_heard.insert(node, self.clock.mono_us());
         // An older release does not send its address.
         if from.port > 0 {
             self.links.record_heartbeat(&from);
@@ -113,14 +112,23 @@ impl ClusterThread {
         self.are_links_outdated |= published != current;
     }
 
+    /// The time since a node was last heard. A step of the wall clock must not change it.
+    fn silence_ms(&self, node: NodeId) -> Option<u64> {
+        Some(self.clock.mono_us().saturating_sub(*self.last_heard.get(&node)?) / 1000)
+    }
+
     /// The state of the link to another node.
     pub(super) fn link_to(&self, node: &TopologyNode) -> NodeLink {
         let status = self.control_plane.status_of(node.id).unwrap_or_default();
+        let (now_ms, silence_ms) = (unix_ms(), self.silence_ms(node.id));
+        // This node knows of no silence before its start.
+        let known_silence_ms = silence_ms.unwrap_or(self.ticks * TICK_MS);
         let mut link = NodeLink {
             no_failover: status.no_failover,
             replication_offset: status.replication_offset,
             is_unhealthy: status.health != ServiceHealth::Healthy,
-            last_seen_unix_ms: self.last_heard.get(&node.id).copied().unwrap_or_default(),
+            last_seen_unix_ms: silence_ms.map_or(0, |ms| now_ms.saturating_sub(ms)),
+            overdue_ms: known_silence_ms.saturating_sub(BROADCAST_TICKS * TICK_MS),
             ..NodeLink::default()
         };
         if let Some(outgoing) = self.links.status(&bus_address_of(node)) {
@@ -129,7 +137,7 @@ impl ClusterThread {
             link.unsent_bytes = outgoing.unsent_bytes.load(Ordering::Relaxed);
             let is_frequent = self.control_plane.receives_status_of(node.id);
             let grace_ms = if is_frequent { 0 } else { BROADCAST_TICKS * TICK_MS };
-            link.is_up = is_open && link.is_alive(unix_ms().saturating_sub(grace_ms));
+            link.is_up = is_open && link.is_alive(now_ms.saturating_sub(grace_ms));
         }
         link
     }

@@ -356,7 +356,7 @@ struct ClusterThread {
     last_waiter_id: WaiterId,
     pending_changes: BTreeMap<WaiterId, ReplyCallback>,
     pending_requests: BTreeMap<WaiterId, oneshot::Sender<ClusterResponse>>,
-    /// When each node was last heard, in Unix milliseconds.
+    /// When each node was last heard, in monotonic microseconds.
     last_heard: BTreeMap<NodeId, u64>,
     /// The links in the published view need a refresh.
     are_links_outdated: bool,
@@ -521,7 +521,7 @@ impl ClusterThread {
                 self.control_plane.submit_change(self.last_waiter_id, change);
             }
             ControlEvent::Raft { cluster, node, from, message } => {
-                self.last_heard.insert(node, unix_ms());
+                self.last_heard.insert(node, self.clock.mono_us());
                 self.control_plane.on_raft_message(cluster, node, from, &message);
             }
             // `cluster-join` may also name this node.
