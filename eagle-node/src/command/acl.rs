@@ -605,4 +605,20 @@ mod tests {
         let lines = "user a on nopass sanitize-payload ~* resetchannels +@all\n".to_owned() + b;
         assert_eq!(text, lines + "user default on nopass sanitize-payload ~* &* +@all\n");
     }
+
+    #[test]
+    fn shared_users_need_a_lease_even_without_replicas() {
+        // After a stall the view still names a leader, although a user may have been deleted.
+        for (shares, reply) in [("no", "+OK"), ("yes", "-CLUSTERDOWN")] {
+            let mut fixture =
+                TestNode::clustered(1, &[(b"cluster-share-users", shares.as_bytes())]);
+            let client = fixture.connect(0);
+            fixture.confirm_primary();
+            assert_eq!(fixture.call(client, "SET b 1"), "+OK\r\n");
+            fixture.advance(60_000);
+            assert!(fixture.call(client, "SET b 2").starts_with(reply));
+            fixture.confirm_primary();
+            assert_eq!(fixture.call(client, "SET b 3"), "+OK\r\n");
+        }
+    }
 }

@@ -6,10 +6,13 @@
 
 use std::convert::Infallible;
 
-use super::ClusterThread;
+use super::{ClusterThread, HEARTBEAT_TICKS};
 use crate::{
     acl::{Acl, login::LateChange},
-    cluster::sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
+    cluster::{
+        failover::lease::TICK_MS,
+        sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
+    },
     config::Config,
     shared::SharedState,
     topology::{Topology, TopologyProposal},
@@ -113,11 +116,18 @@ impl ClusterThread {
         control_plane.persist_identity();
     }
 
-    /// Sends a ReadIndex request, if the users await one.
+    /// Sends a ReadIndex request, if the users await one, or to renew the lease that a primary
+    /// without replicas needs for them.
     pub(super) fn request_user_confirmation(&mut self) {
+        let (_, config) = self.shared.config();
+        let interval = (config.failover_timeout_ms() / TICK_MS / 10).clamp(1, HEARTBEAT_TICKS);
+        let is_due = self.users.confirming_tick.is_some()
+            || config.cluster.is_enabled
+                && config.cluster.shares_users()
+                && !self.has_replicated_group()
+                && self.ticks.is_multiple_of(interval);
         let member = &mut self.control_plane.raft_member;
-        if self.users.confirming_tick.is_some() && member.is_caught_up() && member.has_live_leader()
-        {
+        if is_due && member.is_caught_up() && member.has_live_leader() {
             member.request_lease();
         }
     }

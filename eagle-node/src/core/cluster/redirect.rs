@@ -125,7 +125,7 @@ pub(crate) struct SlotView {
     /// The time of the last refresh, in monotonic microseconds.
     refreshed_us: u64,
     /// When this primary's lease expires, in monotonic microseconds. After that, another primary
-    /// may have been elected. Only a primary with replicas needs a lease.
+    /// may have been elected. Only a primary with replicas or shared users needs a lease.
     lease_until_us: u64,
     /// When this node first learned that it is the primary of such a group.
     primary_since_us: Option<u64>,
@@ -203,6 +203,19 @@ impl SlotView {
         self.leader_seen_us > 0 && self.refreshed_us - self.leader_seen_us <= timeout_us
     }
 
+    /// Until when a primary without replicas may rely on the shared users of a cluster. A change
+    /// of them waits for a silent primary that long.
+    fn user_lease_until_us(&self, config: &Config) -> Option<u64> {
+        let view = self.view.as_ref()?;
+        let requested_us = view.raft.lease_requested_us;
+        let needs_lease = config.cluster.is_enabled
+            && config.cluster.shares_users()
+            && requested_us > 0
+            && view.topology.group_of(view.me)?.replicas.is_empty()
+            && view.topology.nodes().any(|node| node.id != view.me);
+        needs_lease.then(|| requested_us + config.failover_timeout_ms() * 1000)
+    }
+
     /// Recomputes when this primary's lease expires.
     fn renew_lease(&mut self, config: &Config) {
         let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_duration_ms);
@@ -216,7 +229,7 @@ impl SlotView {
         self.lease_until_us = match group {
             None => {
                 self.primary_since_us = None;
-                u64::MAX
+                self.user_lease_until_us(config).unwrap_or(u64::MAX)
             }
             // No lease was requested yet, and no election has taken place.
             Some((0, 0)) => {
