@@ -285,7 +285,7 @@ pub struct Shard {
     /// in a script, where `now` is the script's start time.
     pub(crate) idle_clock: UnixMs,
     /// How far it is ahead of `now`, in milliseconds; wraps around.
-    idle_clock_ahead_ms: u64,
+    pub(crate) idle_clock_ahead_ms: u64,
     /// Randomness for `SRANDMEMBER` and similar commands, seeded from the configuration.
     pub(crate) rng: fastrand::Rng,
     /// The same for `RANDOMKEY`, whose pick other commands must not change while it waits for the

@@ -56,6 +56,7 @@ impl Shard {
 
     /// Like [`Shard::scan`], for the build of a search index. It includes foreign slots, because
     /// nothing indexes the keys of an incoming migration when it ends. Searches hide them instead.
+    /// It also includes expired keys, which the index must remember.
     pub(crate) fn scan_for_index(
         &self,
         db: DbId,
@@ -68,9 +69,7 @@ impl Shard {
                 return emit(&name, UNKNOWN_TYPE);
             }
             let record = self.log.read(offset_of(entry));
-            if record.expiry().is_none_or(|at| at > self.now.0) {
-                emit(record.key(), ValueType::from_entry(&self.log, entry).type_name());
-            }
+            emit(record.key(), ValueType::from_entry(&self.log, entry).type_name());
         })
     }
 

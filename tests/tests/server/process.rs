@@ -554,3 +554,22 @@ fn a_silent_node_is_detected_whatever_the_wall_clock_does() {
     wait_until("the link is down", || link_is("disconnected"));
     other.process.signal("CONT");
 }
+
+#[test]
+fn expired_documents_are_found_again_after_the_clock_is_set_back() {
+    // Nothing deletes them meanwhile, as on a replica. One index is built while they are expired.
+    let (clock, day) = (TestClock::new(), Duration::from_secs(86_400));
+    let node = ServerProcess::eagledb_with(&clock.variables(), &["--enable-debug-command", "yes"]);
+    let mut client = RawClient::connect(node.address());
+    client.run_pipeline(["DEBUG SET-ACTIVE-EXPIRE 0", "FT.CREATE old SCHEMA t TAG"]);
+    client.run_pipeline(["HSET a t x", "EXPIRE a 60", "HSET b t x u y", "HEXPIRE b 60 FIELDS 1 t"]);
+    clock.advance(day);
+    client.run_pipeline(["FT.CREATE new SCHEMA t TAG"]);
+    for (step, count) in [(Duration::ZERO, 0), (day, 2)] {
+        clock.set_back(step);
+        for index in ["old", "new"] {
+            let reply = client.call(&["FT.SEARCH", index, "@t:{ x }", "LIMIT", "0", "0"]);
+            assert_eq!(reply, RespValue::Array(vec![RespValue::Integer(count)]), "{index}");
+        }
+    }
+}

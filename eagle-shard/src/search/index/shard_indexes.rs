@@ -15,10 +15,13 @@
 //! *turn* is one iteration of the event loop. A *task* is this shard's part of a running search. A
 //! *temporary* index is one created with `TEMPORARY`.
 
+mod expired;
+
 use std::{ops::Range, sync::Arc};
 
 use eagle_pmem::PoolOffset;
 
+use self::expired::ExpiredDocuments;
 use super::{DocumentIndex, document_source::DocumentSource, inverted_index::ActiveSearches};
 use crate::{
     call::{DbId, UnixMs},
@@ -108,6 +111,7 @@ pub(crate) struct LocalIndex {
     /// The records of keys in the buckets at the cursor that are done, while others are on disk.
     pub(crate) handled_keys: Vec<PoolOffset>,
     pub(crate) unread: UnreadDocuments,
+    expired: ExpiredDocuments,
     /// When it was last searched or got a document.
     pub(crate) last_used: UnixMs,
     /// It has scanned the existing keys, unlike a new index with `SKIPINITIALSCAN`.
@@ -126,6 +130,7 @@ impl LocalIndex {
             scanned_keys: 0,
             handled_keys: Vec::new(),
             unread: UnreadDocuments::default(),
+            expired: ExpiredDocuments::default(),
             last_used: now,
             has_scanned: false,
             restore: None,
@@ -300,7 +305,8 @@ impl LocalIndexes {
         let expires_at = source.as_ref().and_then(|_| shard.document_expiry(key));
         let active_searches = self.active_searches();
         for at in positions {
-            let LocalIndex { index, last_used, restore, unsaved_docs, .. } = &mut self.indexes[at];
+            let LocalIndex { index, last_used, restore, unsaved_docs, expired, .. } =
+                &mut self.indexes[at];
             if !index.definition.covers_key(key) {
                 continue;
             }
@@ -311,6 +317,7 @@ impl LocalIndexes {
             }
             let mut save = self.save.as_mut().filter(|save| save.is_writing(at));
             save.iter_mut().for_each(|save| save.record_change(index.doc_id(key)));
+            expired.update(shard, key, source.as_ref());
             let len = index.len();
             index.set_active_searches(active_searches);
             match &source {
@@ -443,11 +450,12 @@ impl Shard {
         done
     }
 
-    /// Reindexes up to `count` documents that have expired or have an expired field. Returns
-    /// whether there may be more.
+    /// Reindexes up to `count` documents that have expired or have an expired field, or had before
+    /// the clock was set back. Returns whether there may be more.
     pub(crate) fn reindex_expired(&mut self, count: usize) -> bool {
         let now = self.now;
-        if count > 0 && !self.search.indexes.iter().any(|local| local.index.docs.has_expired(now)) {
+        let is_due = |it: &LocalIndex| it.index.docs.has_expired(now) || it.expired.has_due(self);
+        if count > 0 && !self.search.indexes.iter().any(is_due) {
             return false;
         }
         if self.search.cold.is_full() {
@@ -456,7 +464,8 @@ impl Shard {
         let mut search = std::mem::take(&mut self.search);
         let mut done = 0;
         for at in 0..search.indexes.len() {
-            let keys = search.indexes[at].index.take_expired(now, count - done);
+            let mut keys = search.indexes[at].index.take_expired(now, count - done);
+            keys.extend(search.indexes[at].expired.take_due(self, count - done - keys.len()));
             keys.iter().for_each(|key| search.reindex_key(self, key, at..at + 1));
             done += keys.len();
             if let Some(save) = search.save.as_mut().filter(|save| save.is_writing(at))

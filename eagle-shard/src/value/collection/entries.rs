@@ -157,7 +157,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// The number of expired, hidden fields. They come first in expiry order.
-    pub(super) fn expired_count(&self) -> usize {
+    pub(crate) fn expired_count(&self) -> usize {
         let Some(now) = self.visible_at else { return 0 };
         match self.repr {
             CollectionRepr::Large(elements, _) => {

@@ -1,0 +1,71 @@
+//! Documents that an index omits in whole or in part, because they or their fields have expired.
+//!
+//! A replica keeps them until its primary deletes them. If the wall clock is set back before that,
+//! they are visible again without any write, and must be reindexed.
+
+use std::collections::BTreeSet;
+
+use super::{DocumentSource, INDEXED_DB};
+use crate::shard::Shard;
+
+/// A smaller step of the wall clock may be a delay between the readings of the two clocks.
+const STEP_MS_MIN: i64 = 100;
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(super) struct ExpiredDocuments {
+    keys: BTreeSet<Box<[u8]>>,
+    /// The lowest offset of the monotonic clock from the wall clock at which one was added.
+    offset_ms: i64,
+    /// The keys that were added before the clock was set back.
+    due: BTreeSet<Box<[u8]>>,
+}
+
+impl ExpiredDocuments {
+    /// Adds or removes a key that is being indexed from this source.
+    pub(super) fn update(
+        &mut self,
+        shard: &Shard,
+        key: &[u8],
+        source: Option<&DocumentSource<'_>>,
+    ) {
+        let has_expired = match source {
+            Some(DocumentSource::Hash(fields)) => fields.expired_count() > 0,
+            Some(DocumentSource::Json(_) | DocumentSource::LargeJson(..)) => false,
+            None => {
+                let key = shard.key(key);
+                shard.is_key_in_memory(INDEXED_DB, key.hashed)
+                    && shard.find_even_if_expired(INDEXED_DB, key).is_some_and(|found| {
+                        Shard::is_expiring_hash(found) || shard.has_expired(found, shard.now)
+                    })
+            }
+        };
+        if has_expired {
+            let offset_ms = shard.idle_clock_ahead_ms.cast_signed();
+            if self.keys.is_empty() || offset_ms < self.offset_ms {
+                self.offset_ms = offset_ms;
+            }
+            self.keys.insert(key.into());
+        } else {
+            self.keys.remove(key);
+        }
+    }
+
+    fn is_clock_set_back(&self, shard: &Shard) -> bool {
+        !self.keys.is_empty()
+            && shard.idle_clock_ahead_ms.cast_signed() >= self.offset_ms + STEP_MS_MIN
+    }
+
+    /// Whether any key must be reindexed.
+    pub(super) fn has_due(&self, shard: &Shard) -> bool {
+        !self.due.is_empty() || self.is_clock_set_back(shard)
+    }
+
+    /// Takes up to `count` such keys.
+    pub(super) fn take_due(&mut self, shard: &Shard, count: usize) -> Vec<Box<[u8]>> {
+        if self.is_clock_set_back(shard) {
+            self.due.append(&mut self.keys);
+        }
+        std::iter::from_fn(|| self.due.pop_first()).take(count).collect()
+    }
+}
