@@ -43,6 +43,7 @@ use crate::{
         connection::{
             Session, StopReason, connection_span, cross_protocol, decoder_limits,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
+            replayed_limits,
             table::is_proxy,
         },
         dispatch::{
@@ -274,7 +275,12 @@ impl Core {
         max: usize,
         now: TurnTime,
     ) -> (DecodeResult, bool) {
-        let (limits, max) = (decoder_limits(&self.config, session), session.batch_max().min(max));
+        // Queued requests were accepted already. One that failed now would keep the locks forever.
+        let limits = match session.is_executing_exec_queue() {
+            true => replayed_limits(),
+            false => decoder_limits(&self.config, session),
+        };
+        let max = session.batch_max().min(max);
         batch.clear();
         let RequestBatch { args: requests, resolved, .. } = batch;
         let decoded = session.decoder.decode(bytes, from, &limits, max, requests);

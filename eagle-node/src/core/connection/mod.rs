@@ -571,7 +571,7 @@ pub(crate) fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits
     }
 }
 
-/// The same for requests that another server has accepted.
+/// The same for requests that were accepted before, by this server or another.
 pub(crate) fn replayed_limits() -> DecodeLimits {
     DecodeLimits { bulk_len_max: usize::MAX, args_max: usize::MAX, ..DecodeLimits::default() }
 }

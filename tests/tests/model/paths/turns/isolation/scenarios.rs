@@ -160,6 +160,20 @@ fn a_client_that_disconnects_while_it_waits_for_locks_pops_nothing() {
 }
 
 #[test]
+fn a_transaction_whose_user_is_deleted_during_its_lock_wait_unlocks_its_keys() {
+    // Its request has more arguments than a client may send without a login.
+    on_each_node(|node| {
+        node.command("ACL SETUSER app on nopass ~* +@all");
+        let script = start(node, "EVAL 'LLEN',KEYS[1] 1 k");
+        start(node, "AUTH app any;MULTI;RPUSH k 1 2 3 4 5 6 7 8 9 10;EXEC");
+        node.command("ACL DELUSER app");
+        replies(node, script, 1);
+        node.await_idle();
+        node.command("DEL k");
+    });
+}
+
+#[test]
 fn a_client_that_a_script_wakes_takes_no_item_of_an_earlier_client() {
     // The push happens during the script, and so counts as later.
     on_each_node(|node| {
