@@ -83,7 +83,12 @@ impl SimNode {
             self.connection_at(core, conn).paused = false;
         }
         for conn in actions.close.drain(..).chain(actions.lingering_close.drain(..)) {
-            if !std::mem::replace(&mut self.connection_at(core, conn).closed, true) {
+            if std::mem::replace(&mut self.connection_at(core, conn).closed, true) {
+                continue;
+            }
+            if self.cores[core].needs_connection(conn) {
+                self.dropped.push(self.moving.handle((core, conn)));
+            } else {
                 self.cores[core].step(CoreEvent::Disconnected { conn }, now, &mut self.actions);
             }
         }

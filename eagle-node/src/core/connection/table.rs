@@ -148,6 +148,12 @@ impl SessionTable {
         })
     }
 
+    /// Whether the reply to a session's command will be read. A script outlives its connection.
+    pub(crate) fn needs_reply(&self, conn: ConnId) -> bool {
+        let script = self.get(conn).and_then(|session| session.script.as_ref());
+        self.is_open(conn) || script.is_some_and(|script| script.stop_error.is_none())
+    }
+
     /// Marks a session to be flushed at the end of the turn: its replies are sent, and its limits
     /// checked.
     pub(crate) fn mark_for_flush(&mut self, conn: ConnId) {

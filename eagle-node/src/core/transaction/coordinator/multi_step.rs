@@ -293,7 +293,7 @@ impl Core {
             return self.retry_fetch(index, state, now);
         }
         let was_sliced = running.is_between_slices();
-        let is_abandoned = was_sliced && !meta.spec.writes() && !self.sessions.is_open(conn);
+        let is_abandoned = was_sliced && !meta.spec.writes() && !self.sessions.needs_reply(conn);
         let error = responses.iter().find(|response| response.first() == Some(&b'-'));
         let end = if error.is_some() || failure.is_some() || is_abandoned {
             StepsOutcome::Reply(error.cloned().unwrap_or_default())

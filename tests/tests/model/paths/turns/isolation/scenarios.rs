@@ -174,6 +174,27 @@ fn a_transaction_whose_user_is_deleted_during_its_lock_wait_unlocks_its_keys() {
 }
 
 #[test]
+fn the_script_of_a_killed_client_gets_the_reply_to_a_sliced_read() {
+    // It has written before the kill, and needs that reply for its second write.
+    on_each_node(|node| {
+        node.command("SADD s member");
+        let slices = 240 / node.sim.cores.len();
+        let source = format!(
+            "redis.call('SET', KEYS[1], 0) for j = 1, {slices} do {SPIN} end \
+             redis.call('SET', KEYS[1], #redis.call('SRANDMEMBER', KEYS[2], -2000))"
+        );
+        let mut request = words("EVAL source 2 k s");
+        request[1] = source.into_bytes();
+        let client = start(node, "CLIENT ID");
+        let id = replies(node, client, 1);
+        node.sim.deliver_in_turn(client, &encode_all(&[request]));
+        node.sim.run_until(60, |_| false);
+        node.command(&format!("CLIENT KILL ID {id}"));
+        assert_eq!(show(&node.command("GET k")), "2000");
+    });
+}
+
+#[test]
 fn a_client_that_a_script_wakes_takes_no_item_of_an_earlier_client() {
     // The push happens during the script, and so counts as later.
     on_each_node(|node| {
