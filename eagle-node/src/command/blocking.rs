@@ -237,8 +237,6 @@ fn a_client_that_blocks_after_its_input_has_ended_is_disconnected() {
         fixture.call_nowait(client, "RENAMENX a b");
         fixture.call_nowait(client, request);
         fixture.close_input(client);
-        assert!(!fixture.is_closed(client), "{request} has blocked");
-        (0..20).for_each(|_| fixture.tick());
         assert!(fixture.is_closed(client), "{request}");
     }
 }

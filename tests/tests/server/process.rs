@@ -343,6 +343,17 @@ fn after_half_close_the_replies_still_come() {
 }
 
 #[test]
+fn a_blocked_client_is_closed_although_much_input_precedes_its_eof() {
+    // Otherwise it would stay blocked, and pop an item that nobody receives.
+    let node = node(&[]);
+    let mut stream = TcpStream::connect(node.address()).expect("accepted");
+    stream.write_all(&encode(&[b"BLPOP", b"queue", b"30"])).expect("written");
+    stream.write_all(&encode(&[b"SET", b"k", &[b'x'; 1000]]).repeat(8000)).expect("written");
+    stream.shutdown(Shutdown::Write).expect("half closed");
+    assert!(read_to_end(&mut stream).is_empty());
+}
+
+#[test]
 fn a_protocol_error_gets_the_redis_reply_and_a_close() {
     // Complete requests before the error still get replies.
     let node = node(&[]);

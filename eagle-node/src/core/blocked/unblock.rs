@@ -53,6 +53,13 @@ impl Session {
         self.stop_reason == StopReason::Paused || self.is_command_blocked
     }
 
+    /// Whether it is blocked on keys. Its disconnect must then be noticed at once, or it would take
+    /// an item that nobody receives.
+    pub(crate) fn is_blocked_on_keys(&self) -> bool {
+        self.is_command_blocked
+            && self.activity.last_command.is_some_and(|spec| !spec.keys.is_empty())
+    }
+
     /// Whether it is in a blocking command, which may or may not have blocked yet.
     pub(crate) fn is_in_blocking_command(&self) -> bool {
         // At a barrier, a session waits for its current command to finish.
@@ -69,10 +76,12 @@ impl SessionTable {
     pub(crate) fn set_blocked(&mut self, conn: ConnId, is_blocked: bool) {
         let Some(session) = self.get_mut(conn) else { return };
         let before = std::mem::replace(&mut session.is_command_blocked, is_blocked);
-        let has_output = session.replies.unsent_bytes() > 0;
+        // Push messages may wait behind its command, and its input may have ended.
+        let needs_flush = session.replies.unsent_bytes() > 0
+            || session.socket.is_eof
+            || session.socket.is_read_paused;
         self.blocked_count = self.blocked_count + usize::from(is_blocked) - usize::from(before);
-        if is_blocked && has_output {
-            // Push messages may wait behind its command.
+        if is_blocked && needs_flush {
             self.mark_for_flush(conn);
         }
     }

@@ -60,6 +60,7 @@ impl Core {
     pub(crate) fn flush_marked_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
         let watermarks = self.engine.gate.watermarks();
         self.mark_due_sessions(watermarks, now);
+        unblock_after_eof(self);
         let mut marked = std::mem::take(&mut self.sessions.to_flush);
         let is_crowded = self.sessions.scheduler.is_crowded(now);
         let input_max = if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX };
@@ -204,11 +205,29 @@ impl Core {
                 && session.is_command_blocked
                 && session.close_state == CloseState::Open
             {
-                // Its input ended while the blocking command still waited for its turn.
+                // Its input ended while `WAIT` or `WAITAOF` still waited for its turn.
                 let conn = session.conn;
                 self.unblock_on_eof(conn);
             }
         }
+    }
+}
+
+/// Unblocks the marked clients that have blocked on keys after the end of their input.
+fn unblock_after_eof(core: &mut Core) {
+    if core.sessions.blocked_count == 0 {
+        return;
+    }
+    let has_left = |conn: &ConnId| {
+        core.sessions.get(*conn).is_some_and(|session| {
+            session.socket.is_eof
+                && session.close_state == CloseState::Open
+                && session.is_blocked_on_keys()
+        })
+    };
+    let conns: Vec<ConnId> = core.sessions.to_flush.iter().copied().filter(has_left).collect();
+    for conn in conns {
+        core.unblock_on_eof(conn);
     }
 }
 
@@ -326,7 +345,9 @@ fn drop_ended_lingers(sessions: &mut SessionTable) {
 /// count, because the rest of it must be read. A session that moves to another core reads nothing.
 fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut CoreActions) {
     let pending = session.query_bytes();
-    let stuck = session.lists.is_backlogged || session.stop_reason != StopReason::None;
+    // A disconnect is only seen after all input, which `client-query-buffer-limit` bounds.
+    let stuck = (session.lists.is_backlogged || session.stop_reason != StopReason::None)
+        && !session.is_blocked_on_keys();
     if session.stop_reason == StopReason::Leaving {
         if !std::mem::replace(&mut session.socket.is_read_paused, true) {
             actions.pause_reading.push(session.conn);
