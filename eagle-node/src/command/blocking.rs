@@ -229,6 +229,21 @@ fn a_client_pops_nothing_after_losing_key_permission() {
 }
 
 #[test]
+fn the_end_of_input_drops_a_pipeline_only_if_its_command_blocks() {
+    // The input ends while the pop is on its way to the shard of its key.
+    for (core, key, count) in [(0, "a", 2), (1, "a", 2), (0, "c", 1), (1, "c", 1)] {
+        let mut fixture = TestNode::new(2, Config::default());
+        let (client, other) = (fixture.connect(core), fixture.connect(0));
+        fixture.call(other, "RPUSH a x");
+        fixture.call_nowait(client, &format!("BLPOP {key} 0"));
+        fixture.call_nowait(client, "INCR n");
+        fixture.close_input(client);
+        assert!(fixture.is_closed(client));
+        assert_eq!(fixture.call(other, "INCR n"), format!(":{count}\r\n"), "{core} {key}");
+    }
+}
+
+#[test]
 fn a_client_that_blocks_after_its_input_has_ended_is_disconnected() {
     // The command waits behind one that needs the other core, so the end of the input comes first.
     for request in ["BLPOP a 0", "BLPOP b 0", "BLPOP a b 0"] {

@@ -134,7 +134,8 @@ impl Core {
             return;
         };
         let waits = session.is_in_blocking_command();
-        if waits || is_paused && session.stop_reason == StopReason::Paused {
+        // A command that has not blocked yet may find data, and then its pipeline continues.
+        if session.is_command_blocked || is_paused && session.stop_reason == StopReason::Paused {
             session.input = InputBuffer::default();
             session.close_after_replies();
         }

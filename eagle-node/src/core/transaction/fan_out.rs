@@ -224,6 +224,13 @@ pub(crate) struct FinishedFanOut {
 }
 
 impl FinishedFanOut {
+    /// Whether it is a blocking command that ends without a reply.
+    fn is_cancelled(&self) -> bool {
+        self.spec.flags.contains(CommandFlags::BLOCKING)
+            && self.reply.is_empty()
+            && self.pieces.is_empty()
+    }
+
     fn new(fan_out: &FanOut, reply: Vec<u8>) -> Self {
         let FanOut { conn, reply_slot, failure, is_barrier, .. } = *fan_out;
         // A blocking command that got no data has written nothing. But these errors show the state
@@ -576,6 +583,9 @@ impl Core {
         };
         if is_demoted && session.close_state != CloseState::Closed && !session.is_internal() {
             session.close_state = CloseState::Immediate;
+        }
+        if session.socket.is_eof && finished.is_cancelled() {
+            session.close_after_replies();
         }
         let is_in_transaction = session.is_in_transaction();
         if finished.failure.is_none() || is_in_transaction {
