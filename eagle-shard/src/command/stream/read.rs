@@ -86,7 +86,8 @@ pub static CHECK_XREADGROUP: CommandSpec = CommandSpec {
     arity: -7,
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::streams(4, KeyFlags::RO_ACCESS)],
-    value_reads: ValueReads::Planned(plan_check),
+    // Entries that cannot be fetched must fail the command before any stream delivers.
+    value_reads: ValueReads::Planned(plan_read_group),
     run: CommandRunner::Shard(check),
     ..STREAM_DEFAULTS
 };

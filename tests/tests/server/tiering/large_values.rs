@@ -51,3 +51,28 @@ fn a_snapshot_reads_a_cold_collection_in_file_order() {
     let jumps = found.windows(2).filter(|pair| pair[0] > pair[1]).count();
     assert!(found.len() == 40_000 && jumps < 100, "{jumps} jumps in {} members", found.len());
 }
+
+/// A server on which a command may fetch 4 MiB from each shard, with twice as much cold data from
+/// 400 writes. In `write`, `#` stands for the number of each.
+fn server_beyond_fetch_limit(write: &str) -> TieredServer {
+    let mut server = TieredServer::start("--shards 4 --maxmemory 16mb");
+    let value = "v".repeat(20_000);
+    write_all(&mut server.conn, (0..400).map(|n| write.replace('#', &n.to_string()) + &value));
+    server.call("WAITAOF 1 0 0");
+    server.expect_ok("DEBUG COLD ALL");
+    server
+}
+
+#[test]
+fn a_refused_read_of_several_streams_delivers_nothing() {
+    // The entries of one stream exceed the limit. The others are on other shards.
+    let mut server = server_beyond_fetch_limit("XADD a * field ");
+    for key in ["a", "b", "c", "d"] {
+        server.call(&format!("XADD {key} * field value"));
+        server.expect_ok(&format!("XGROUP CREATE {key} g 0"));
+    }
+    let reply = server.call("XREADGROUP GROUP g c NOACK STREAMS a b c d > > > >");
+    assert!(matches!(reply, RespValue::Error(line) if line.starts_with(b"OOM")));
+    let reply = server.call("XREADGROUP GROUP g c NOACK STREAMS b c d > > >");
+    assert!(matches!(reply, RespValue::Array(streams) if streams.len() == 3));
+}
