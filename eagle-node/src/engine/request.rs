@@ -131,6 +131,9 @@ pub struct RequestMeta {
     /// It is a step of a write command. Even if it only reads, it removes the expired keys that it
     /// finds, because replicas would use them when they run that command.
     pub is_step_of_write: bool,
+    /// It is one of several writes of a command. The limit on cold records must not refuse it,
+    /// because the others may have run.
+    pub is_partial_write: bool,
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.
     pub is_retryable_fetch: bool,
@@ -192,6 +195,7 @@ impl RequestMeta {
             transaction_time: UnixMs(0),
             is_auxiliary: false,
             is_step_of_write: false,
+            is_partial_write: false,
             is_retryable_fetch: false,
             locks_again: false,
             blocks_again: false,

@@ -115,7 +115,7 @@ impl Shard {
         self.log.set_checks_reads(checked);
     }
 
-    /// Within a plan: its command is replayed, and so must run, however large its records are.
+    /// Within a plan: its command must run, however large its records are.
     pub fn make_fetch_mandatory(&self) {
         self.log.make_fetch_mandatory(REPLAYED_FETCH_FACTOR);
     }

@@ -200,7 +200,10 @@ impl Core {
             RequestScope::Command => RequestScope::Part,
             enclosing => enclosing,
         };
-        let context = RequestMeta { first_key, scope, ..meta }.with_args(part_args, now);
+        // A removal may exceed the limit anyway, and needs less memory for that.
+        let is_partial_write = meta.spec.flags.contains(CommandFlags::DENYOOM);
+        let meta = RequestMeta { first_key, scope, is_partial_write, ..meta };
+        let context = meta.with_args(part_args, now);
         self.request_part(part.to, part.fan_out, part.number, conn, kind, &context);
         self.ongoing.fan_outs[part.fan_out as usize].args = args;
     }

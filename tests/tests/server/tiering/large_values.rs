@@ -76,3 +76,14 @@ fn a_refused_read_of_several_streams_delivers_nothing() {
     let reply = server.call("XREADGROUP GROUP g c NOACK STREAMS b c d > > >");
     assert!(matches!(reply, RespValue::Array(streams) if streams.len() == 3));
 }
+
+#[test]
+fn a_write_to_several_shards_is_not_refused_in_part() {
+    // The old values on one shard exceed the limit, and no lock request has fetched them.
+    let mut server = server_beyond_fetch_limit("SET {a}# ");
+    let pairs: String = (0..400).map(|n| format!(" {{a}}{n} 1")).collect();
+    server.expect_ok(&format!("EVAL return^redis.call('MSET',unpack(ARGV)) 0 b 1 c 1 d 1{pairs}"));
+    for key in ["{a}0", "b", "c", "d"] {
+        assert_eq!(text(&server.call(&format!("GET {key}"))), "1", "{key}");
+    }
+}

@@ -23,7 +23,7 @@ use eagle_shard::{
     dash::HashedKey,
     offload::SliceLimits,
     shard::Shard,
-    spec::{CommandSpec, MultiKeyPlan},
+    spec::{CommandRoute, CommandSpec, MultiKeyPlan},
 };
 use smallvec::SmallVec;
 
@@ -150,6 +150,7 @@ impl<'h> CommandSteps<'_, 'h> {
         ];
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));
         meta.is_step_of_write = meta.spec.writes();
+        meta.is_partial_write = spec.writes() && !writes_in_one_step(meta.spec);
         meta.no_touch |= meta.is_auxiliary && !fetches_values(spec);
         (meta.spec, meta.db, meta.first_key) = (spec, self.db, hashes.first().copied());
         match &mut self.transport {
@@ -279,6 +280,12 @@ impl<'h> CommandSteps<'_, 'h> {
             _ => self.reply(|reply| reply.null_array()),
         }
     }
+}
+
+/// Whether at most one step of a command changes data.
+fn writes_in_one_step(spec: &CommandSpec) -> bool {
+    use MultiKeyPlan::{BlockingPop, Fetch, PopFirst};
+    matches!(spec.route, CommandRoute::Keys(Fetch | PopFirst | BlockingPop))
 }
 
 /// The empty buffer for the `nth` response.
