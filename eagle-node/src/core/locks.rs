@@ -35,7 +35,9 @@ use crate::{
         connection::Session,
         rpc::{
             merge::encode_error,
-            message::{BUSY_PREFIX, REDIRECT_PREFIX, REFUSAL_PREFIX, WOULD_BLOCK},
+            message::{
+                BUSY_PREFIX, DIRTY_WATCH_PREFIX, REDIRECT_PREFIX, REFUSAL_PREFIX, WOULD_BLOCK,
+            },
         },
     },
     engine::{
@@ -197,9 +199,11 @@ impl LockedKeys {
 
     fn record_responses(&mut self, responses: &[Vec<u8>]) {
         for response in responses.iter().filter(|response| *response != WOULD_BLOCK) {
+            let is_watch_dirty = response.first() == Some(&DIRTY_WATCH_PREFIX);
+            self.is_watch_dirty |= is_watch_dirty;
+            let response = &response[usize::from(is_watch_dirty)..];
             match response.first() {
-                None => {}
-                Some(b'-') => self.error_reply = Some(response.clone()),
+                Some(b'-') => self.error_reply = Some(response.to_vec()),
                 Some(&REFUSAL_PREFIX) => self.refuse(WriteRefusal::ALL[usize::from(response[1])]),
                 Some(&REDIRECT_PREFIX) => {
                     (self.error_reply, self.is_redirect) = (Some(response[1..].to_vec()), true);
@@ -208,7 +212,7 @@ impl LockedKeys {
                     (self.error_reply, self.is_refused_as_busy) =
                         (Some(response[1..].to_vec()), true);
                 }
-                Some(_) => self.is_watch_dirty = true,
+                _ => {}
             }
         }
     }

@@ -42,6 +42,8 @@ pub(crate) const REDIRECT_PREFIX: u8 = b'>';
 pub(crate) const BUSY_PREFIX: u8 = b'!';
 /// The same if the shard takes no writes. The number of its `WriteRefusal` follows.
 pub(crate) const REFUSAL_PREFIX: u8 = b'^';
+/// The same if a watched key has changed. A refusal or an error may follow.
+pub(crate) const DIRTY_WATCH_PREFIX: u8 = b'1';
 
 /// The result of a request.
 #[derive(Debug)]

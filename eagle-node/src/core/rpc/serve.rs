@@ -13,6 +13,7 @@ use eagle_shard::{
     call::{Call, RunningCommand},
     memory::admission::Admission,
     shard::Shard,
+    tiering::READ_FAILED,
 };
 
 use crate::{
@@ -26,9 +27,10 @@ use crate::{
         moves, order,
         rpc::{
             link::{DelayedReport, PeerLinks, ReportRequest, ResponseBytes, UnservedMessage},
+            merge::encode_error,
             message::{
-                LARGE_BUFFER_BYTES, PeerMessage, PeerResponse, REDIRECT_PREFIX, RequestOutcome,
-                WOULD_BLOCK,
+                DIRTY_WATCH_PREFIX, LARGE_BUFFER_BYTES, PeerMessage, PeerResponse, REDIRECT_PREFIX,
+                RequestOutcome, WOULD_BLOCK,
             },
             outbox,
             report::{CoreReport, ReportPayload},
@@ -438,12 +440,14 @@ impl Core {
         self.peers.respond(request.from, request.request_id, request.request_bytes, outcome);
     }
 
-    /// Locks keys, and responds with the reason if the command still must not run.
+    /// Locks keys, and responds with the reason if the command still must not run. A transaction
+    /// may run despite a refusal or a `fetch_error`, so these replace no other check.
     fn serve_lock_request(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
+        fetch_error: Option<&str>,
     ) {
         let (meta, client) = (&request.meta, (from, request.conn));
         let outcome = match meta.spec.writes() {
@@ -463,7 +467,9 @@ impl Core {
                 (from, request.conn),
                 context.now,
             );
-        let redirect = request.meta.first_key.and_then(|key| {
+        // A redirect may have to look at a record that has failed.
+        let first_key = meta.first_key.filter(|_| fetch_error != Some(READ_FAILED));
+        let redirect = first_key.and_then(|key| {
             self.redirect_for_slot(
                 request.meta.spec,
                 key.slot,
@@ -480,10 +486,9 @@ impl Core {
                 None,
             );
         }
-        // A single byte signals that a watched key has changed.
-        let reply = outcome
-            .refusal()
-            .map_or_else(|| Vec::from_iter(is_watch_dirty.then_some(b'1')), refusal_response);
+        let mut reply = Vec::from_iter(is_watch_dirty.then_some(DIRTY_WATCH_PREFIX));
+        let refusal = outcome.refusal().map(refusal_response);
+        reply.extend(refusal.or_else(|| fetch_error.map(encode_error)).unwrap_or_default());
         self.peers.respond_with(from, request.request_id, context.args.bytes_len(), &reply);
     }
 
@@ -494,6 +499,9 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         if let Some(line) = self.ongoing.disk_waits.take_failure() {
+            if request.kind.only_locks() {
+                return self.serve_lock_request(from, request, context, Some(line));
+            }
             return parked::respond_with_failure(self, from, request, context, line);
         }
         if request.kind == RequestKind::Run && linked::may_reach_locked_key(self, context) {
@@ -507,7 +515,7 @@ impl Core {
             return self.offload_for_peer(from, request, context);
         }
         if request.kind.only_locks() {
-            return self.serve_lock_request(from, request, context);
+            return self.serve_lock_request(from, request, context, None);
         }
         if request.kind.takes_locks() {
             self.engine.grant_locks((from, request.conn), request.kind, context);

@@ -17,7 +17,6 @@ use std::collections::VecDeque;
 use ahash::AHashMap;
 use eagle_pmem::{PoolOffset, RecordPins};
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::memory::write_size::WriteSize;
 use smallvec::SmallVec;
 
 use super::plan::{self, RequestReadiness};
@@ -303,14 +302,6 @@ pub(crate) fn respond_with_failure(
 ) {
     if request.kind.takes_locks() {
         core.engine.grant_locks((from, request.conn), request.kind, context);
-        if request.meta.spec.writes() && request.kind.only_locks() {
-            core.engine.begin(
-                (from, request.conn),
-                WriteSize::default(),
-                request.meta.source,
-                context.now,
-            );
-        }
     }
     core.refuse_request(from, request, context.args, (None, line), None);
 }

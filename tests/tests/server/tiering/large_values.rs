@@ -5,7 +5,7 @@ use std::fs;
 use eagle_resp::RespValue;
 use eagle_tests::cluster::text;
 
-use super::{TieredServer, assert_no_stalls, write_all};
+use super::{TieredServer, assert_no_stalls, call_all, write_all};
 
 #[test]
 fn more_than_fits_in_memory_can_be_removed_at_once() {
@@ -86,4 +86,15 @@ fn a_write_to_several_shards_is_not_refused_in_part() {
     for key in ["{a}0", "b", "c", "d"] {
         assert_eq!(text(&server.call(&format!("GET {key}"))), "1", "{key}");
     }
+}
+
+#[test]
+fn a_watch_aborts_a_transaction_whose_keys_exceed_the_fetch_limit() {
+    // The lock request cannot fetch all keys, which does not refuse a transaction of reads.
+    let mut server = server_beyond_fetch_limit("SET {a}# ");
+    server.expect_ok("WATCH {a}0");
+    server.expect_ok("SET {a}0 changed");
+    server.expect_ok("MULTI");
+    call_all(&mut server.conn, (0..400).map(|n| format!("STRLEN {{a}}{n}")));
+    assert_eq!(server.call("EXEC"), RespValue::Null);
 }
