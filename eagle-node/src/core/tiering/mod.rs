@@ -184,6 +184,8 @@ fn make_all_cold(shard: &mut Shard) {
 pub(super) fn tick(core: &mut Core) {
     core.engine.shard.age_loaded_extents();
     let (waits, stalls) = (&mut core.ongoing.disk_waits, core.engine.shard.cold_stats().stalls);
+    // Pins may be released after the last read has ended, as by a slice or an index build.
+    waits.parked.wake_deferred(waits.has_retries);
     if std::mem::replace(&mut waits.released_stalls, stalls) != stalls
         && core.engine.shard.is_tiered()
     {

@@ -76,6 +76,11 @@ impl ParkedRequests {
         std::mem::take(&mut self.any_read_ended)
     }
 
+    /// Plans the deferred requests again, and with `has_retries` those that wait elsewhere.
+    pub(super) fn wake_deferred(&mut self, has_retries: bool) {
+        self.any_read_ended |= has_retries || !self.deferred.is_empty();
+    }
+
     /// Wakes the clients that await these records.
     pub(super) fn wake(&mut self, records: impl Iterator<Item = PoolOffset>) {
         for record in records {
