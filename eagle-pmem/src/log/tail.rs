@@ -115,8 +115,15 @@ impl Log {
     /// perhaps others. The versions that they report are meaningless. `is_just_recovered` means
     /// that no extent was opened since the recovery.
     ///
+    /// The flag tells whether the log still has all records after the mark. If not, the walks may
+    /// omit a key or element that was both created and deleted since.
+    ///
     /// `None` if the log has another history, or if compaction may have dropped a tombstone.
-    pub fn walks_since(&self, mark: &LogMark, is_just_recovered: bool) -> Option<Vec<ExtentWalk>> {
+    pub fn walks_since(
+        &self,
+        mark: &LogMark,
+        is_just_recovered: bool,
+    ) -> Option<(Vec<ExtentWalk>, bool)> {
         let (&[[next_sequence, count, checksum], anchor, appended, compacted], []) =
             mark.0.as_chunks()
         else {
@@ -128,7 +135,7 @@ impl Log {
         let newer = || self.extents.iter().filter(|(_, extent)| extent.sequence >= next_sequence);
         let opened = (self.recovered_tail.sequence_max + 1).saturating_sub(next_sequence);
         let has_all_newer = is_just_recovered && newer().count() as u64 == opened;
-        // Otherwise all new tombstones are still needed, and compaction has kept them.
+        // Otherwise the tombstones of older records are still needed, and compaction has kept them.
         let has_all_older = (self.extents.iter().count() - newer().count()) as u64 == count;
         if !has_all_newer && !has_all_older {
             return None;
@@ -142,6 +149,7 @@ impl Log {
                 walks.push(self.walk_from(place)?);
             }
         }
-        Some(walks)
+        let has_no_gap = next_sequence + newer().count() as u64 == self.extents.next_sequence();
+        Some((walks, has_all_newer || has_no_gap))
     }
 }

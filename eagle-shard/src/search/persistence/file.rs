@@ -28,6 +28,9 @@ const HEADER_TAG: u32 = u32::MAX;
 const FOOTER_TAG: u32 = u32::MAX - 1;
 /// The tag of the chunks of all collections' graphs.
 pub(super) const GRAPH_TAG: u32 = u32::MAX - 2;
+/// The flags of a footer. Releases up to 0.3.0 take either for the first, which is safe.
+const NEEDS_COMPARISON: u8 = 1;
+const NEEDS_COMPLETE_TAIL: u8 = 2;
 const BLOCK_HEADER_BYTES: u64 = 16;
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
@@ -51,6 +54,9 @@ pub(super) struct IndexFooter {
     /// It may differ from the keys in ways that the log does not show, so a restart must compare
     /// all its documents with the keys.
     pub(super) needs_comparison: bool,
+    /// It may reflect writes after the mark. If compaction drops those along with their tombstones,
+    /// the log no longer names their keys, so a restart must then compare too.
+    pub(super) needs_complete_tail: bool,
 }
 
 /// The header of a file, and the footer of each index.
@@ -116,7 +122,9 @@ impl FileWriter {
         let (offset, mut out) = (self.offset, ChunkEncoder::default());
         for footer in footers {
             out.bitmap(&footer.changed);
-            out.put(u8::from(footer.needs_comparison));
+            let comparison = if footer.needs_comparison { NEEDS_COMPARISON } else { 0 };
+            let tail = if footer.needs_complete_tail { NEEDS_COMPLETE_TAIL } else { 0 };
+            out.put(comparison | tail);
         }
         self.add_block(FOOTER_TAG, &out);
         self.buffer.extend(offset.to_le_bytes());
@@ -156,9 +164,11 @@ impl<R: Read + Seek> FileReader<R> {
         let first_chunk = reader.offset;
         let mut payload = reader.block_at(u64::from_le_bytes(footer_offset), FOOTER_TAG)?;
         let footer = |_| {
+            let (changed, flags) = (payload.bitmap()?, payload.get::<u8>()?);
             Some(IndexFooter {
-                changed: payload.bitmap()?,
-                needs_comparison: payload.get::<u8>()? > 0,
+                needs_comparison: flags & NEEDS_COMPARISON != 0,
+                needs_complete_tail: flags & NEEDS_COMPLETE_TAIL != 0 || !changed.is_empty(),
+                changed,
             })
         };
         let footers = header.fingerprints.iter().map(footer).collect::<Option<_>>()?;

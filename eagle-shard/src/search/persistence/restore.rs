@@ -85,6 +85,8 @@ impl IndexRestore {
 pub(crate) struct LoaderHandle {
     /// The file's mark, until the log's tail is being read.
     pub(super) mark: Option<LogMark>,
+    /// An index has [`IndexFooter::needs_complete_tail`].
+    pub(super) needs_complete_tail: bool,
     pub(super) tail: Option<TailScan>,
     loaded: Receiver<DocumentIndex>,
 }
@@ -193,10 +195,16 @@ impl Shard {
         let ((sender, loaded), (wanted, definitions)) = (mpsc::channel(), mpsc::channel());
         // A memory-only log overwrites its records, so its tail does not show all changes.
         let compares = |footer: &IndexFooter| footer.needs_comparison || self.config.is_memory_only;
+        let needs_complete_tail = footers.iter().any(|footer| footer.needs_complete_tail);
         self.search.saved_file = Some(SavedFile {
             indexes: header.fingerprints.into_iter().zip(footers.iter().map(compares)).collect(),
             definitions: wanted,
-            loader: LoaderHandle { mark: Some(header.mark), tail: None, loaded },
+            loader: LoaderHandle {
+                mark: Some(header.mark),
+                needs_complete_tail,
+                tail: None,
+                loaded,
+            },
         });
         self.attach_saved_indexes();
         let (search, (graphs, receiver)) = (&mut self.search, mpsc::channel());

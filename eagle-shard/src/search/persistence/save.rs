@@ -224,6 +224,8 @@ impl Shard {
                 if has_more {
                     continue;
                 }
+                save.footers[at].needs_complete_tail =
+                    search.indexes[at].unsaved_docs != save.unsaved_docs[at];
                 // These will have to be linked after a restart.
                 let pending = index.pending_vector_count();
                 save.unsaved_docs[at] = save.unsaved_docs[at].saturating_sub(pending);

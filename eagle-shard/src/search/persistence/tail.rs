@@ -40,7 +40,9 @@ impl Shard {
     pub(crate) fn read_tail_for_indexes(&mut self, is_just_recovered: bool) {
         let Some(loader) = &mut self.search.loader else { return };
         let Some(mark) = loader.mark.take() else { return };
-        let Some(mut walks) = self.log.walks_since(&mark, is_just_recovered) else {
+        let found = self.log.walks_since(&mark, is_just_recovered);
+        let usable = found.filter(|(_, is_complete)| *is_complete || !loader.needs_complete_tail);
+        let Some((mut walks, _)) = usable else {
             return self.distrust_saved_indexes();
         };
         // Those in memory are taken first.

@@ -4,7 +4,11 @@
 use std::{io::Cursor, sync::Arc};
 
 use super::file::verify_index_file;
-use crate::search::tests::SearchFixture;
+use crate::{
+    persistence::compact::ReclaimUrgency,
+    search::tests::SearchFixture,
+    shard::{Shard, ShardConfig},
+};
 
 const CREATE: &str = "ft.create i PREFIX 1 d SCHEMA t TEXT SORTABLE u TEXT g TAG n NUMERIC p GEO v \
                       VECTOR FLAT 6 TYPE UINT8 DIM 2 DISTANCE_METRIC L2";
@@ -89,6 +93,44 @@ fn an_index_that_was_saved_while_it_changed_equals_a_new_one() {
     file[middle] ^= 1;
     assert!(!restart(&mut fixture, &file));
     assert_eq!(results(&mut fixture), expected);
+}
+
+#[test]
+fn a_document_of_which_compaction_leaves_no_record_is_not_restored() {
+    // It is created during the save, in a new extent, and deleted later. All older extents stay.
+    const COUNT: &str = "FT.SEARCH i * LIMIT 0 0";
+    let mut fixture = SearchFixture::new(&[]);
+    let config =
+        ShardConfig { extent_size: 256 << 10, is_memory_only: false, ..ShardConfig::default() };
+    fixture.shard = Shard::new(config).expect("a shard");
+    let fill_extent = |fixture: &mut SearchFixture, prefix: &str| {
+        for key in 0..600 {
+            fixture.run(&format!("SET {prefix}{key} {key:0500}"));
+        }
+        fixture.shard.commit();
+    };
+    fixture.run(CREATE);
+    fixture.run("HSET d1 n 1");
+    assert_eq!(fixture.run(COUNT), "*1 :1");
+    fixture.shard.commit();
+    assert!(fixture.shard.start_index_save());
+    fill_extent(&mut fixture, "live");
+    fixture.run("HSET d2 n 2");
+    assert_eq!(fixture.run(COUNT), "*1 :2");
+    fixture.shard.continue_index_save(usize::MAX);
+    let file = fixture.shard.take_index_save_bytes();
+    fixture.shard.end_index_save(true);
+    fixture.run("DEL d2");
+    for _ in 0..6 {
+        fill_extent(&mut fixture, "replaced");
+    }
+    for _ in 0..100 {
+        fixture.shard.reclaim(1000, ReclaimUrgency::ForWrite);
+        fixture.shard.commit();
+    }
+    assert!(restart(&mut fixture, &file));
+    assert!(fixture.shard.search.restores().all(|(_, restore)| restore.needs_scan));
+    assert_eq!(fixture.run(COUNT), "*1 :1");
 }
 
 #[test]
