@@ -468,6 +468,26 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_misses_a_drop_rebuilds_a_different_index() {
+        // The new arguments start with the old ones in each case.
+        let define = |schema: &str, words: &str| {
+            let create = format!("ft.create i SCHEMA {schema}");
+            let catalog = after(&IndexCatalog::default(), &create).unwrap().0;
+            after(&catalog, &format!("ft.synupdate i g {words}")).unwrap().0
+        };
+        let own = define("t TEXT", "a b");
+        for (schema, words, is_kept) in [
+            ("t TEXT n NUMERIC", "a b c", true),
+            ("t TEXT SORTABLE", "a b", false),
+            ("t TEXT", "c d", false),
+        ] {
+            let adopted = own.with_cluster_definitions(&define(schema, words).commands(), 1);
+            let [old, new] = [&own, &adopted].map(|catalog| catalog.find(b"i").unwrap().id);
+            assert_eq!(old == new, is_kept, "{schema}, {words}");
+        }
+    }
+
+    #[test]
     fn a_cluster_learns_which_attributes_need_no_scan() {
         // Until a later `FT.ALTER` asks for one.
         let mut catalog = IndexCatalog::default();

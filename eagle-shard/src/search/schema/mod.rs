@@ -119,7 +119,7 @@ pub(super) enum TermExpander {
 }
 
 /// The schema of one field.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct FieldSchema {
     /// The field, or its path in a JSON document.
     pub(super) path: Vec<u8>,
@@ -423,11 +423,21 @@ impl IndexDefinition {
         Ok(())
     }
 
-    /// Whether it equals another definition, or only adds attributes to it.
+    /// Whether it equals another definition, or only adds attributes and synonyms to it. A cluster
+    /// node may miss the drop between two definitions, and keeps its index only if this holds.
     pub(super) fn extends(&self, other: &Self) -> bool {
         let (args, known) = (self.args.as_args(), other.args.as_args());
-        // The first argument is the command name.
-        known.len() <= args.len() && (1..known.len()).all(|at| known[at] == args[at])
+        let keeps_synonyms = other.synonyms.iter().all(|(word, groups)| {
+            let own = self.synonyms.get(word).map_or(&[][..], Vec::as_slice);
+            groups.iter().all(|old| {
+                own.iter().any(|new| new.name == old.name && (new.reindexes || !old.reindexes))
+            })
+        });
+        // The first argument is the command name. Added ones may be options of the last attribute.
+        known.len() <= args.len()
+            && (1..known.len()).all(|at| known[at] == args[at])
+            && self.attributes.starts_with(&other.attributes)
+            && keeps_synonyms
     }
 
     /// The index of the attribute with this name.
