@@ -118,8 +118,9 @@ pub(crate) struct LogCompactor {
     walk: Option<ExtentWalk>,
     /// The last record that the walk has processed.
     last_processed: Option<PoolOffset>,
-    /// A walk was given up halfway, because its extent could no longer be read.
-    has_abandoned_walk: bool,
+    /// The walks that stopped halfway at a read error, each with its last processed record. They
+    /// must resume there: a new walk would count the processed tombstones as dead a second time.
+    abandoned_walks: Vec<(ExtentWalk, PoolOffset)>,
     /// Which tombstones the walk may drop.
     tombstone_bounds: TombstoneBounds,
     /// The walk goes on although the log is within its bounds, because an extent is overdue.
@@ -202,13 +203,12 @@ impl LogCompactor {
 
     /// Whether an extent is partly compacted, which a checkpoint cannot record.
     pub(crate) fn has_partial_walk(&self) -> bool {
-        self.is_compacting() || self.has_abandoned_walk
+        self.is_compacting() || !self.abandoned_walks.is_empty()
     }
 
-    /// Gives up the walk. If it has processed a record, its extent must not be walked again.
+    /// Gives up the walk. If it has processed a record, it resumes once its extent is readable.
     pub(crate) fn abandon_walk(&mut self) {
-        self.walk = None;
-        self.has_abandoned_walk |= self.last_processed.take().is_some();
+        self.abandoned_walks.extend(self.walk.take().zip(self.last_processed.take()));
     }
 
     /// The walk's extent and the last record processed in it.
@@ -293,6 +293,7 @@ impl Shard {
     /// Does a slice of compaction while dead space is above its bound: `records` records, or more
     /// to keep pace with writers. Returns the number of records examined.
     pub(crate) fn compact(&mut self, records: usize, is_idle: bool) -> usize {
+        self.resume_abandoned_walk();
         let payment = self.take_compaction_payment();
         if self.has_many_tombstones() {
             self.log.free_obsolete_tombstones();
@@ -592,11 +593,24 @@ impl Shard {
         Some(self.start_walk(extent))
     }
 
+    /// Resumes a walk whose extent can be read again, because checkpoints wait for its end.
+    fn resume_abandoned_walk(&mut self) {
+        let (log, walks) = (&self.log, &mut self.compactor.abandoned_walks);
+        walks.retain(|(walk, _)| log.extent(walk.extent()).sequence() == walk.sequence());
+        let readable = walks.iter().map(|(walk, _)| walk.extent()).find(|id| log.can_walk(*id));
+        if let Some(extent) = readable.filter(|_| !self.compactor.is_compacting()) {
+            self.start_walk(extent);
+        }
+    }
+
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
-        self.compactor.last_processed = None;
+        let (new, walks) = (self.log.start_walk(extent), &mut self.compactor.abandoned_walks);
+        let at = walks.iter().position(|(walk, _)| walk.sequence() == new.sequence());
+        let (resumed, last_processed) = at.map(|at| walks.swap_remove(at)).unzip();
+        self.compactor.last_processed = last_processed;
         self.compactor.is_overdue = false;
         self.compactor.tombstone_bounds = self.log.tombstone_bounds(extent);
-        *self.compactor.walk.insert(self.log.start_walk(extent))
+        *self.compactor.walk.insert(resumed.unwrap_or(new))
     }
 
     fn end_walk(&mut self, mut walk: ExtentWalk) {

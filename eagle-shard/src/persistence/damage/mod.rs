@@ -406,7 +406,7 @@ impl Shard {
         if self.damage.unreferenced_extents.is_empty() || self.is_compaction_paused() {
             return false;
         }
-        // An extent whose walk was abandoned must not be walked again.
+        // An abandoned walk must not resume past a gap that it has not counted.
         if !self.compactor.has_partial_walk() {
             let mut extents = self.damage.unreferenced_extents.iter();
             if let Some(victim) = extents.find_map(|id| self.log.release_damaged_extent(*id)) {

@@ -5,6 +5,7 @@ mod limits;
 mod random;
 mod scale;
 mod sets;
+mod walks;
 
 use eagle_pmem::{DiskOp, FetchOutcome, MappedCheckpoint};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
