@@ -294,6 +294,13 @@ impl Shard {
     /// to keep pace with writers. Returns the number of records examined.
     pub(crate) fn compact(&mut self, records: usize, is_idle: bool) -> usize {
         self.resume_abandoned_walk();
+        // A client may never read its reply. The freed extent that it pins takes space, and keeps
+        // all later tombstones needed.
+        if self.log.bytes_pinned() > 0
+            && (self.space.needs_compaction() || self.has_many_tombstones())
+        {
+            self.log.recall_references();
+        }
         let payment = self.take_compaction_payment();
         if self.has_many_tombstones() {
             self.log.free_obsolete_tombstones();

@@ -45,6 +45,39 @@ fn run_until_idle(shard: &mut Shard, now: UnixMs) {
 }
 
 #[test]
+fn references_are_recalled_for_space_and_for_tombstones() {
+    // The log is far from its capacity, and only one freed extent is pinned.
+    let set = |shard: &mut Shard, name: &[u8]| {
+        let key = shard.key(name);
+        let old = shard.find_even_if_expired(DB, key);
+        shard.put_string(DB, key, old, &[1; 400], None, StringEncoding::Raw).expect("room");
+        shard.commit();
+        shard.find_even_if_expired(DB, key).expect("it was set")
+    };
+    for is_space_low in [true, false] {
+        let mut shard = shard(false);
+        let found = set(&mut shard, b"key");
+        let pinned = shard.pin_bytes(shard.record(found).value()).expect("it is committed");
+        for _ in 0..1000 {
+            set(&mut shard, b"key");
+        }
+        shard.compact(0, false);
+        assert!(shard.referenced_bytes() > 0 && !pinned.is_recalled());
+        if is_space_low {
+            shard.space.is_low = true;
+        } else {
+            let name = [b'k'; 200];
+            for _ in 0..3000 {
+                let (key, found) = (shard.key(&name), set(&mut shard, &name));
+                shard.remove(DB, key, found);
+            }
+        }
+        shard.compact(0, false);
+        assert!(pinned.is_recalled(), "low space: {is_space_low}");
+    }
+}
+
+#[test]
 fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
     // The idle bound applies immediately. After a time without appends the quiet bound applies,
     // which is lower in memory, and the memory of free extents is released too.
