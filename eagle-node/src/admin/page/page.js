@@ -1,6 +1,8 @@
 /* The status page: polls the node, and renders the responses. */
 const EVERY_MS = 1000, HISTORY_EVERY = 2, TIMEOUT_MS = 5000, WINDOW = 10, UNRESPONSIVE_MS = 1000;
 const COMMANDS_MAX = 16, DATABASES_MAX = 8, ERRORS_MAX = 6, FREE_SHARE_MIN = .1;
+/* A healthy server sends these too, and clients retry by themselves. */
+const ROUTINE_ERRORS = ["LOADING", "MOVED", "ASK", "TRYAGAIN", "NOSCRIPT"];
 const $ = id => document.getElementById(id);
 const samples = [];
 let refreshes = 0, last = 0;
@@ -228,11 +230,11 @@ function showCores(cores) {
       : core.has_failed ? "failed" : core.lacks_space ? "no space" : "";
     return bad ? { text: bad, className: "bad" } : "ok";
   };
-  const head = ["shard", "busy", "commands/s", "clients", "keys", "memory", "wait p99", "served",
-    "in flight", "message p99", "state"];
+  const head = ["shard", "busy", "keys", "memory", "clients", "their commands/s", "wait p99",
+    "served", "in flight", "message p99", "state"];
   table("cores", head, cores.map(core => core.keys == null ? [core.core, "starting"] : [
-    core.core, busy(core), count(core.commands_per_s), count(core.connections), count(core.keys),
-    bytes(core.memory_bytes), p99(core.request_wait_us), count(core.questions_served),
+    core.core, busy(core), count(core.keys), bytes(core.memory_bytes), count(core.connections),
+    count(core.commands_per_s), p99(core.request_wait_us), count(core.questions_served),
     count(core.questions_in_flight), p99(core.message_wait_us), state(core),
   ]));
 }
@@ -294,13 +296,14 @@ function showPool(h, p) {
     [key("unused extent space", "free"),
       list(bytes(Math.max(0, all - log)), "extents of " + bytes(p.extent_bytes))],
     ["file", list(...file)],
-    ["compacted", list(bytes(p.compacted_bytes), count(p.compacted_records) + " records")],
+    ["compacted", list(bytes(p.compacted_bytes), counted(p.compacted_records, "record"))],
     [{ text: "commits, sync " + h.sync, word: "commits" }, list(count(p.commits), ...times)],
     ["written, synced",
-      list(bytes(p.committed_bytes), count(p.syncs) + " syncs", some(p.syncs_delayed, "delayed"))],
+      list(bytes(p.committed_bytes), counted(p.syncs, "sync"), some(p.syncs_delayed, "delayed"))],
     ["recovery",
-      list(count(r.records) + " records in " + us(1000 * r.took_ms), some(r.damaged, "damaged"))],
-    ["scrub", list(count(p.scrub_passes) + " passes", count(p.scrub_damaged) + " damaged")],
+      list(counted(r.records, "record") + " in " + us(1000 * r.took_ms),
+        some(r.damaged, "damaged"))],
+    ["scrub", list(counted(p.scrub_passes, "pass", "passes"), count(p.scrub_damaged) + " damaged")],
   ]);
 }
 
@@ -314,8 +317,9 @@ function showDetails(h, m) {
     ["machine", bytes(m.system_bytes)],
     ["policy", m.policy],
     ...h.databases.slice(0, DATABASES_MAX).map(db =>
-      ["db" + db.db, list(count(db.keys) + " keys", count(db.expiring_keys) + " with expiry")]),
-    ...errors.map(([code, n]) => ["error " + code, { text: count(n), className: "bad" }]),
+      ["db" + db.db, list(counted(db.keys, "key"), count(db.expiring_keys) + " with expiry")]),
+    ...errors.map(([code, n]) => ["error " + code,
+      { text: count(n), className: ROUTINE_ERRORS.includes(code) ? "" : "bad" }]),
   ]);
 }
 

@@ -34,3 +34,8 @@ function span(s) {
 function percent(a, b) {
   return b > 0 ? (100 * a / b).toFixed(a < b / 10 ? 1 : 0) + " %" : "–";
 }
+
+/* A count with its noun: "1 key", "2 keys". */
+function counted(n, singular, plural = singular + "s") {
+  return count(n) + " " + (n === 1 ? singular : plural);
+}

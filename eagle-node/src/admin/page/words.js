@@ -14,13 +14,14 @@ const WORDS = {
   "network": "Bytes received from clients and sent to them.",
   "cores": "Each thread owns one shard of the data and serves its own connections.",
   "busy": "Share of the time in which the thread had work. At 100 %, clients wait.",
-  "commands/s": "Commands per second of the thread's own clients.",
+  "their commands/s": "Commands per second of the thread's own clients, whichever shard has the "
+    + "keys. Uneven values do not mean that a shard is hot.",
   "wait p99": "99 of 100 requests waited less than this before the thread read them.",
   "served": "Commands that this thread executed for clients of other threads.",
   "in flight": "Requests of this thread that other threads are executing.",
   "message p99": "99 of 100 messages of other threads waited less than this for the thread.",
   "state": "unresponsive: the thread runs one long command. failed: the disk reported an error. "
-    + "Check the disk, then restart the server. no space: free disk space, or delete keys.",
+    + "Repair it, and the server restarts itself. no space: free disk space, or delete keys.",
   "failed": "Calls that ended in an error.",
   "rejected": "Requests rejected before execution: syntax, password, permissions or memory.",
   "search": "The indexes of FT.CREATE, with the documents of this node.",
