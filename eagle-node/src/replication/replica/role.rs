@@ -293,7 +293,7 @@ impl RoleSwitcher {
             Ok(())
         };
         match cleared.and(unmarked) {
-            Ok(()) => tracing::info!("The keys of the old group were removed"),
+            Ok(()) => tracing::info!("This node now has no keys"),
             Err(reason) => tracing::error!("The keys of the old group are still here: {reason}"),
         }
     }
