@@ -172,6 +172,8 @@ fn a_check_judges_the_request_as_it_will_run() {
         (r"~a\*", "FT.CREATE j PREFIX 1 a* SCHEMA t TEXT", "NOPERM"),
         ("~* -@dangerous", "FT.DROPINDEX i", "NOPERM"),
         ("~* -@dangerous", "FT.TAGVALS i g", "NOPERM"),
+        ("~* -@write", "FT.CREATE j SCHEMA t TEXT", "NOPERM"),
+        ("~* -@write", "VADD a VALUES 1 1 e", "NOPERM"),
         ("~* -@slow", "TS.CREATE a", "OK"),
         ("%W~*", "CMS.INCRBY a item 0", "NOPERM"),
         ("%W~*", "JSON.TOGGLE a $", "NOPERM"),

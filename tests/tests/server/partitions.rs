@@ -2,6 +2,7 @@
 //! continue, and the cluster recovers afterwards.
 
 use std::{
+    net::TcpStream,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -12,7 +13,7 @@ use eagle_tests::{
     hosts::VirtualHosts,
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
-    wait::wait_for,
+    wait::{wait_for, wait_until},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -254,4 +255,34 @@ fn both_ends_give_up_a_replication_link_that_loses_its_packets() {
     hosts.set_link([0, 1], true);
     expect(1, &["GET", "key"], "value");
     expect(0, &["INFO", "stats"], "sync_full:1\r");
+}
+
+#[test]
+#[ignore = "long: needs network namespaces"]
+fn a_new_node_refuses_other_hosts() {
+    // It has neither a password nor a secret. `protected-mode no` opens all but the admin port.
+    let hosts = VirtualHosts::new(2);
+    let (dir, own) = (Arc::new(TempDir::new().expect("a directory")), hosts.address(0));
+    let args = format!("--cluster-enabled yes --admin-port 9121 --bind 127.0.0.1 {own}");
+    let args: Vec<&str> = args.split(' ').collect();
+    let start = || ServerProcess::start_at(&eagledb_path(), &dir, PORT, &[], &args);
+    let server = hosts.run_on(0, start).expect("it starts");
+    let connect = |host: usize, ip: &str| {
+        let address = format!("{ip}:{PORT}").parse().expect("an address");
+        hosts.run_on(host, || RawClient::connect(address))
+    };
+    let answers = |host: usize, ip: &str| {
+        let args = ["cluster", "status", "--bind", ip, "--port", &PORT.to_string()];
+        hosts.run_on(host, || run_eagledb(&args)).0 == 0
+    };
+    wait_until("the cluster port answers", || answers(0, "127.0.0.1"));
+    assert!(!answers(1, &own) && server.wait_for_log("was closed: cluster-secret is empty"));
+    assert!(text(&connect(1, &own).reply().expect("a refusal")).starts_with("DENIED"));
+
+    connect(0, "127.0.0.1").call(&["CONFIG", "SET", "protected-mode", "no"]);
+    wait_until("the other host is accepted", || answers(1, &own));
+    assert!(server.wait_for_log("can change the cluster"));
+    assert_eq!(text(&connect(1, &own).call(&["PING"])), "PONG");
+    assert!(hosts.run_on(0, || TcpStream::connect(("127.0.0.1", 9121))).is_ok());
+    assert!(hosts.run_on(1, || TcpStream::connect((own.as_str(), 9121))).is_err());
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use super::{assert_none, example, files, root};
+use super::{assert_none, example, files, root, sources};
 
 /// The maximum length of a page. A longer one covers two tasks.
 const PAGE_LINES_MAX: usize = 250;
@@ -130,4 +130,28 @@ fn a_diary_passage_is_found() {
     assert_eq!(found, ["a.md: earlier run", "a.md: commit 0a1b2c3"]);
     let text = "A millisecond run, another runner, and a commit records it.";
     assert!(diary_passages(&example("a.md", text)).is_empty());
+}
+
+/// Whether a file of this module has this test.
+fn has_test(sources: &[(String, String)], module: &str, name: &str) -> bool {
+    let paths = [format!("/{module}.rs"), format!("/{module}/mod.rs")];
+    sources
+        .iter()
+        .filter(|(path, _)| paths.iter().any(|end| path.ends_with(end)))
+        .flat_map(|(_, text)| text.split("#[test]").skip(1))
+        .filter_map(|test| test.split_once("fn ")?.1.split_once('('))
+        .any(|(found, _)| found == name)
+}
+
+#[test]
+fn the_tests_of_the_promises_exist() {
+    // The tables name each as `module::test`.
+    let page = fs::read_to_string(root().join("tests/README.md")).expect("text");
+    let section = page.split("\n## ").find(|it| it.starts_with("Promises")).expect("the section");
+    let named: Vec<_> = section.split('`').filter_map(|code| code.split_once("::")).collect();
+    let sources = sources();
+    assert!(!named.is_empty() && !has_test(&sources, "pages", "anchor"));
+    let missing = named.iter().filter(|(module, name)| !has_test(&sources, module, name));
+    let missing: Vec<_> = missing.map(|(module, name)| format!("{module}::{name}")).collect();
+    assert_none("missing tests", &missing);
 }
