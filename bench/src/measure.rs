@@ -6,6 +6,7 @@ use anyhow::Result;
 
 use crate::generator::{LoadGenerator, RunTotals, StopCondition};
 use crate::process;
+use crate::regressions::counters::EventCounts;
 use crate::requests::RequestList;
 use crate::server::BenchServer;
 
@@ -26,12 +27,14 @@ pub(crate) struct LoadMeasurement {
     pub(crate) load_share: f64,
 }
 
-/// What a load costs a server: CPU time and writes for one operation, and memory for all of them.
+/// What a load costs a server: CPU time, events and writes for one operation, and memory for all.
 #[derive(Clone, Copy, Default, serde::Serialize)]
 pub(crate) struct OperationCost {
     pub(crate) cpu_us: f64,
     pub(crate) written_bytes: f64,
     pub(crate) memory_bytes: f64,
+    #[serde(skip)]
+    pub(crate) events: EventCounts,
 }
 
 /// Runs a load, and reads the server's CPU time before and after.

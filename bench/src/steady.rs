@@ -15,6 +15,7 @@ use crate::{
     measure::OperationCost,
     peers::PeerServer,
     process::{anonymous_bytes, cpu_seconds_with_children, disk_bytes},
+    regressions::counters::{EventCounters, PerfEvent},
     report::{BenchReport, ReportTable, SampleSpread},
     server::{BenchServer, ServerProgram},
     setup::SetupArgs,
@@ -138,7 +139,8 @@ pub(crate) fn run(arguments: &SteadyArgs) -> Result<()> {
     let is_chosen =
         |name| arguments.loads.is_empty() || arguments.loads.iter().any(|it| it == name);
     for load in LOADS.iter().filter(|load| is_chosen(load.name)) {
-        let runs = (0..arguments.rounds).map(|_| measure(setup, &programs, load, arguments.scale));
+        let runs =
+            (0..arguments.rounds).map(|_| measure(setup, &programs, load, arguments.scale, &[]));
         let runs = runs.collect::<Result<Vec<_>>>()?;
         for (at, program) in programs.iter().enumerate() {
             let costs = || runs.iter().map(|run| run[at]);
@@ -179,6 +181,7 @@ pub(crate) fn measure(
     programs: &[ServerProgram],
     load: &SteadyLoad,
     scale: u32,
+    events: &[PerfEvent],
 ) -> Result<Vec<OperationCost>> {
     let [keys, operations, mib] =
         [load.keys, load.operations, load.maxmemory_mib].map(|count| count * scale);
@@ -198,7 +201,9 @@ pub(crate) fn measure(
     let (started, half, mut before) = (Instant::now(), operations / 2, Vec::new());
     for first in (0..operations).step_by(PIPELINE as usize) {
         if first == half {
-            before = servers.iter().map(MeasuredServer::totals).collect::<Result<_>>()?;
+            for it in &servers {
+                before.push((it.totals()?, EventCounters::attach(it.server.pid(), events)?));
+            }
         }
         if first >= half && first % (half / SAMPLES) < PIPELINE {
             for it in &mut servers {
@@ -217,11 +222,12 @@ pub(crate) fn measure(
         let due = Duration::from_secs(first.into()) / load.operations_per_second;
         std::thread::sleep(due.saturating_sub(started.elapsed()));
     }
-    let cost = |(it, before): (&MeasuredServer, [f64; 2])| {
+    let cost = |(it, (before, counters)): (&MeasuredServer, ([f64; 2], EventCounters))| {
         let after = it.totals()?;
         let [written_bytes, cpu_us] = [0, 1].map(|at| (after[at] - before[at]) / f64::from(half));
         let memory_bytes = it.memory_sum as f64 / f64::from(SAMPLES);
-        Ok(OperationCost { cpu_us, written_bytes, memory_bytes })
+        let events = counters.totals()?.map(|count| count / f64::from(half));
+        Ok(OperationCost { cpu_us, written_bytes, memory_bytes, events })
     };
     servers.iter().zip(before).map(cost).collect()
 }

@@ -57,7 +57,7 @@ pub(crate) fn run(arguments: &WorkloadsArgs) -> Result<()> {
         let has_peer = programs.len() > eagledb_count;
         ensure!(has_peer || !data.has_peers, "this benchmark needs a peer");
         let programs = if data.has_peers { &programs } else { &programs[..eagledb_count] };
-        let servers = WorkloadServers::start(setup, programs)?;
+        let servers = WorkloadServers::start(setup, programs, &[])?;
         servers.load(&data)?;
         for workload in data.workloads {
             eprintln!("{}: {}", data.family, workload.name);

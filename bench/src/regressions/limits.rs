@@ -1,35 +1,53 @@
 //! A cost fails if it is a quarter above that of the previous release. `accepted.txt` can set a
-//! higher limit for a cost, with a reason.
+//! higher limit for a cost, with a reason. CPU time fails only without an instruction counter.
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::counters::PerfEvent;
 use crate::{measure::OperationCost, summary::section::ValueUnit};
 
 pub(super) const ACCEPTED_TEXT: &str = include_str!("accepted.txt");
 
 /// The ratio from which a cost needs a reason.
 const WORSE_RATIO: f64 = 1.25;
+/// The same for CPU time in place of instructions. Code alignment alone has changed it by 40 %.
+pub(super) const CPU_FALLBACK_RATIO: f64 = 2.0;
 
 #[derive(Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub(super) enum CostKind {
     Cpu,
     Writes,
     Memory,
+    Event(PerfEvent),
 }
 
 impl CostKind {
-    const ALL: [Self; 3] = [Self::Cpu, Self::Writes, Self::Memory];
+    const ALL: [Self; 6] = [
+        Self::Cpu,
+        Self::Writes,
+        Self::Memory,
+        Self::Event(PerfEvent::Instructions),
+        Self::Event(PerfEvent::SystemCalls),
+        Self::Event(PerfEvent::PageFaults),
+    ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Cpu => "cpu",
             Self::Writes => "writes",
             Self::Memory => "memory",
+            Self::Event(PerfEvent::Instructions) => "instructions",
+            Self::Event(PerfEvent::SystemCalls) => "syscalls",
+            Self::Event(PerfEvent::PageFaults) => "faults",
         }
     }
 
     pub(super) fn unit(self) -> ValueUnit {
-        if self == Self::Cpu { ValueUnit::Time } else { ValueUnit::Bytes }
+        match self {
+            Self::Cpu => ValueUnit::Time,
+            Self::Writes | Self::Memory => ValueUnit::Bytes,
+            Self::Event(_) => ValueUnit::Number,
+        }
     }
 
     fn value_in(self, cost: OperationCost) -> f64 {
@@ -37,6 +55,7 @@ impl CostKind {
             Self::Cpu => cost.cpu_us,
             Self::Writes => cost.written_bytes,
             Self::Memory => cost.memory_bytes,
+            Self::Event(event) => cost.events[event as usize],
         }
     }
 }
@@ -50,14 +69,18 @@ pub(super) struct CostComparison {
     pub(super) current: f64,
     /// The largest difference that means nothing.
     noise: f64,
+    /// Whether the instructions of the row were counted.
+    has_instructions: bool,
 }
 
 impl CostComparison {
     /// Compares each kind of cost. `pair` has those of the previous release first.
-    pub(super) fn of_row(row: &str, pair: &[OperationCost], noise: OperationCost) -> [Self; 3] {
+    pub(super) fn of_row(row: &str, pair: &[OperationCost], noise: OperationCost) -> [Self; 6] {
+        let has_instructions =
+            pair.iter().all(|cost| cost.events[PerfEvent::Instructions as usize] > 0.0);
         CostKind::ALL.map(|kind| {
             let [previous, current, noise] = [pair[0], pair[1], noise].map(|it| kind.value_in(it));
-            Self { row: row.to_owned(), kind, previous, current, noise }
+            Self { row: row.to_owned(), kind, previous, current, noise, has_instructions }
         })
     }
 
@@ -113,7 +136,9 @@ impl CostLimits {
     }
 
     pub(super) fn is_exceeded_by(&self, cost: &CostComparison) -> bool {
-        cost.is_worse() && self.reason_for(cost).is_none()
+        let can_fail = cost.kind != CostKind::Cpu
+            || (!cost.has_instructions && cost.ratio() >= CPU_FALLBACK_RATIO);
+        can_fail && cost.is_worse() && self.reason_for(cost).is_none()
     }
 }
 
@@ -125,18 +150,41 @@ mod tests {
     fn a_reason_covers_only_its_release_rows_cost_and_ratio() {
         // A difference of up to 10 is noise.
         let fails = |release, row: &str, kind, previous, current| {
-            let limits = CostLimits::parse("\nsince 1.0: It is packed.\n  cpu 2 : GET k", release);
-            let cost = CostComparison { row: row.into(), kind, previous, current, noise: 10.0 };
+            let limits =
+                CostLimits::parse("\nsince 1.0: It is packed.\n  writes 2 : GET k", release);
+            let cost = CostComparison {
+                row: row.into(),
+                kind,
+                previous,
+                current,
+                noise: 10.0,
+                has_instructions: true,
+            };
             limits.unwrap().is_exceeded_by(&cost)
         };
-        assert!(!fails("1.0", "a: GET k", CostKind::Cpu, 100.0, 200.0));
-        assert!(fails("1.0", "a: GET k", CostKind::Cpu, 100.0, 201.0));
-        assert!(fails("1.1", "a: GET k", CostKind::Cpu, 100.0, 200.0));
+        assert!(!fails("1.0", "a: GET k", CostKind::Writes, 100.0, 200.0));
+        assert!(fails("1.0", "a: GET k", CostKind::Writes, 100.0, 201.0));
+        assert!(fails("1.1", "a: GET k", CostKind::Writes, 100.0, 200.0));
         assert!(fails("1.0", "a: GET k", CostKind::Memory, 100.0, 200.0));
-        assert!(fails("1.0", "a: SET k", CostKind::Cpu, 100.0, 125.0));
-        assert!(!fails("1.0", "a: SET k", CostKind::Cpu, 100.0, 124.0));
+        assert!(fails("1.0", "a: SET k", CostKind::Writes, 100.0, 125.0));
+        assert!(!fails("1.0", "a: SET k", CostKind::Writes, 100.0, 124.0));
         assert!(fails("1.0", "a: SET k", CostKind::Writes, 0.0, 11.0));
         assert!(!fails("1.0", "a: SET k", CostKind::Writes, 0.0, 10.0));
+    }
+
+    #[test]
+    fn counts_fail_and_time_fails_only_in_place_of_instructions() {
+        // Each release has its CPU time, and its instructions, system calls and page faults.
+        let limits = CostLimits::parse("", "1.0").unwrap();
+        let failed = |pair: [(f64, [f64; 3]); 2]| {
+            let zero = OperationCost::default();
+            let pair = pair.map(|(cpu_us, events)| OperationCost { cpu_us, events, ..zero });
+            let costs = CostComparison::of_row("GET", &pair, zero).into_iter();
+            Vec::from_iter(costs.filter(|it| limits.is_exceeded_by(it)).map(|it| it.kind.name()))
+        };
+        assert_eq!(failed([(1.0, [4.0; 3]), (9.0, [5.0, 4.0, 4.0])]), ["instructions"]);
+        assert_eq!(failed([(1.0, [0.0, 4.0, 4.0]), (1.9, [0.0, 5.0, 4.0])]), ["syscalls"]);
+        assert_eq!(failed([(1.0, [0.0, 4.0, 4.0]), (2.0, [0.0, 4.0, 5.0])]), ["cpu", "faults"]);
     }
 
     #[test]

@@ -1,9 +1,11 @@
-//! `eagle-bench regressions`: CPU time, written bytes and memory beside the previous release.
+//! `eagle-bench regressions`: instructions, system calls, page faults, written bytes and memory
+//! beside the previous release.
 //!
 //! It runs both tables of [`crate::workloads`], and the loads of [`crate::steady`]. A cost above
 //! its [limit](limits) is measured again on new servers. It is a regression if it exceeds the limit
 //! in each attempt.
 
+pub(crate) mod counters;
 mod limits;
 
 use std::{collections::BTreeSet, path::PathBuf, process::Command, time::Duration};
@@ -21,7 +23,8 @@ use crate::{
         table::{self, DataSet, RequestTemplate},
     },
 };
-use limits::{CostComparison, CostKind, CostLimits};
+use counters::PerfEvent;
+use limits::{CPU_FALLBACK_RATIO, CostComparison, CostKind, CostLimits};
 
 /// The rounds of each attempt. Most rows need only the first, so it is short. The last decides, so
 /// it must outlast the growth of a new pool: with 25 rounds, equal costs differed by up to 30 %.
@@ -31,13 +34,25 @@ const COMMAND_SHARDS: usize = 4;
 /// those writes would count for the first row, so the last attempt pauses for this long.
 const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(10);
 
-/// Differences up to these are noise. Times and writes are those of a whole round, in which each
-/// shard writes whole pages. Resident memory grows by huge pages.
-const ROUND_NOISE: OperationCost =
-    OperationCost { cpu_us: 0.0, written_bytes: 16e3, memory_bytes: 8.4e6 };
+/// Differences up to these are noise. Events and writes are those of a whole round, in which each
+/// shard writes whole pages, and timing decides how often it sleeps. Resident memory grows by huge
+/// pages.
+const ROUND_NOISE: OperationCost = OperationCost {
+    cpu_us: 0.0,
+    written_bytes: 16e3,
+    memory_bytes: 8.4e6,
+    events: [100e3, 64.0, 16.0],
+};
 /// The same for loading a data set, which happens once and on a cold server.
-const LOAD_NOISE: OperationCost =
-    OperationCost { cpu_us: 20e3, written_bytes: 64e3, memory_bytes: 4e3 };
+const LOAD_NOISE: OperationCost = OperationCost {
+    cpu_us: 20e3,
+    written_bytes: 64e3,
+    memory_bytes: 4e3,
+    events: [10e6, 500.0, 512.0],
+};
+/// The same for one operation of a steady load: one system call or page fault in each pipeline.
+const STEADY_NOISE: OperationCost =
+    OperationCost { cpu_us: 0.0, written_bytes: 0.0, memory_bytes: 0.0, events: [0.0, 0.02, 0.02] };
 
 /// Arguments of `regressions`.
 #[derive(clap::Args)]
@@ -73,6 +88,7 @@ pub(crate) fn run(arguments: &RegressionsArgs) -> Result<()> {
     let release = arguments.previous_version()?;
     let limits = CostLimits::parse(limits::ACCEPTED_TEXT, &release)?;
     arguments.setup.pin_generator()?;
+    let events = countable_events();
     let mut outcomes = Vec::new();
     for choice in &arguments.tables {
         let text = match choice {
@@ -80,14 +96,16 @@ pub(crate) fn run(arguments: &RegressionsArgs) -> Result<()> {
             TableChoice::Workloads => table::TEXT,
             TableChoice::Steady => {
                 outcomes.extend(steady::LOADS.iter().map(|load| {
-                    confirm(&limits, |_, is_wanted| arguments.compare_load(load, is_wanted))
+                    confirm(&limits, |_, is_wanted| {
+                        arguments.compare_load(load, &events, is_wanted)
+                    })
                 }));
                 continue;
             }
         };
         for data in arguments.comparable_data_sets(text)? {
             outcomes.push(confirm(&limits, |rounds, is_wanted| {
-                arguments.compare_data_set(&data, rounds, is_wanted)
+                arguments.compare_data_set(&data, &events, rounds, is_wanted)
             }));
         }
     }
@@ -99,12 +117,26 @@ pub(crate) fn run(arguments: &RegressionsArgs) -> Result<()> {
     ensure!(errors.is_empty(), "these rows could not be measured:\n{}", errors.join("\n"));
     ensure!(!costs.is_empty(), "no row matches {}", arguments.rows.join(" or "));
     let regressions = costs.iter().filter(|cost| limits.is_exceeded_by(cost)).count();
-    ensure!(
-        regressions == 0,
-        "{regressions} costs have regressed. Fix each, or record its reason in \
-         bench/src/regressions/accepted.txt"
-    );
+    ensure!(regressions == 0, "{regressions} costs have regressed");
     Ok(())
+}
+
+/// The events that this machine can count. For each other, it prints a line that
+/// `deploy/qualify.sh` copies to its summary.
+fn countable_events() -> Vec<PerfEvent> {
+    let mut events = Vec::new();
+    for event in PerfEvent::ALL {
+        let name = CostKind::Event(event).name();
+        match event.probe() {
+            Ok(()) => events.push(event),
+            Err(error) if event == PerfEvent::Instructions => println!(
+                "not measured: {name} ({error:#}); a row fails at {CPU_FALLBACK_RATIO} times the \
+                 CPU time instead"
+            ),
+            Err(error) => println!("skipped: {name} cannot be counted ({error:#})"),
+        }
+    }
+    events
 }
 
 /// Selects rows by their names.
@@ -179,6 +211,7 @@ impl RegressionsArgs {
     fn compare_data_set(
         &self,
         data: &DataSet,
+        events: &[PerfEvent],
         rounds: usize,
         is_wanted: RowFilter<'_>,
     ) -> Result<Vec<CostComparison>> {
@@ -192,7 +225,7 @@ impl RegressionsArgs {
             return Ok(Vec::new());
         }
         eprintln!("{}: {} rows, {rounds} rounds", data.family, rows.len());
-        let servers = WorkloadServers::start(&self.setup, &self.programs(COMMAND_SHARDS)?)?;
+        let servers = WorkloadServers::start(&self.setup, &self.programs(COMMAND_SHARDS)?, events)?;
         let loaded = servers.load(data).with_context(|| load_row.clone())?;
         ensure!(
             data.loads.is_empty() || loaded.costs[0].written_bytes > 0.0,
@@ -209,7 +242,8 @@ impl RegressionsArgs {
             let RowMeasurement { requests, costs, .. } =
                 servers.measure(workload, rounds).with_context(|| row.clone())?;
             let written_bytes = ROUND_NOISE.written_bytes / requests as f64;
-            let noise = OperationCost { written_bytes, ..ROUND_NOISE };
+            let events = ROUND_NOISE.events.map(|count| count / requests as f64);
+            let noise = OperationCost { written_bytes, events, ..ROUND_NOISE };
             comparisons.extend(CostComparison::of_row(&row, &costs, noise));
         }
         Ok(comparisons)
@@ -218,6 +252,7 @@ impl RegressionsArgs {
     fn compare_load(
         &self,
         load: &steady::SteadyLoad,
+        events: &[PerfEvent],
         is_wanted: RowFilter<'_>,
     ) -> Result<Vec<CostComparison>> {
         let (mut rows, mut programs) = (Vec::new(), Vec::new());
@@ -233,9 +268,9 @@ impl RegressionsArgs {
         if rows.is_empty() {
             return Ok(Vec::new());
         }
-        let costs = steady::measure(&self.setup, &programs, load, 1).context(load.name)?;
-        let (pairs, noise) = (rows.iter().zip(costs.chunks(2)), OperationCost::default());
-        Ok(pairs.flat_map(|(row, pair)| CostComparison::of_row(row, pair, noise)).collect())
+        let costs = steady::measure(&self.setup, &programs, load, 1, events).context(load.name)?;
+        let pairs = rows.iter().zip(costs.chunks(2));
+        Ok(pairs.flat_map(|(row, pair)| CostComparison::of_row(row, pair, STEADY_NOISE)).collect())
     }
 }
 
@@ -253,13 +288,14 @@ fn print(mut report: BenchReport, limits: &CostLimits, costs: &[&CostComparison]
     ));
     let mut table = ReportTable::new(&["row", "cost", "before", "now", "ratio", "reason"]);
     for cost in costs.iter().filter(|cost| cost.is_worse()) {
+        let verdict = if limits.is_exceeded_by(cost) { "REGRESSION" } else { "only reported" };
         table.row(vec![
             cost.row.replace('|', "\\|"),
             cost.kind.name().to_owned(),
             cost.kind.unit().text(cost.previous),
             cost.kind.unit().text(cost.current),
             format!("{:.2}", cost.ratio()),
-            limits.reason_for(cost).unwrap_or("REGRESSION").to_owned(),
+            limits.reason_for(cost).unwrap_or(verdict).to_owned(),
         ]);
     }
     report.table("worse", &table);
@@ -273,22 +309,22 @@ mod tests {
 
     #[test]
     fn only_a_cost_that_is_worse_in_each_attempt_is_a_regression() {
-        // Each row has its CPU times by attempt, against 1 before, and must use up all of them.
+        // Each row has its writes by attempt, against 1 before, and must use up all of them.
         let mut rows = [
             ("equal", [1.0].iter()),
             ("noisy", [2.0, 2.0, 2.0, 1.2].iter()),
-            ("slower", [1.3, 1.6, 1.4, 1.5].iter()),
+            ("worse", [1.3, 1.6, 1.4, 1.5].iter()),
         ];
         let limits = CostLimits::parse("", "0.1.0").unwrap();
-        let cost = |cpu_us| OperationCost { cpu_us, ..OperationCost::default() };
+        let cost = |written_bytes| OperationCost { written_bytes, ..OperationCost::default() };
         let costs = confirm(&limits, |_, is_wanted| {
             let wanted = rows.iter_mut().filter(|(row, _)| is_wanted(row));
-            Ok(Vec::from_iter(wanted.flat_map(|(row, times)| {
-                CostComparison::of_row(row, &[cost(1.0), cost(*times.next().unwrap())], cost(0.0))
+            Ok(Vec::from_iter(wanted.flat_map(|(row, bytes)| {
+                CostComparison::of_row(row, &[cost(1.0), cost(*bytes.next().unwrap())], cost(0.0))
             })))
         });
         let failed = costs.unwrap().into_iter().filter(|cost| limits.is_exceeded_by(cost));
-        assert_eq!(Vec::from_iter(failed.map(|it| (it.row, it.current))), [("slower".into(), 1.5)]);
-        assert!(rows.iter().all(|(_, times)| times.len() == 0));
+        assert_eq!(Vec::from_iter(failed.map(|it| (it.row, it.current))), [("worse".into(), 1.5)]);
+        assert!(rows.iter().all(|(_, bytes)| bytes.len() == 0));
     }
 }

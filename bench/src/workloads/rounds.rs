@@ -13,6 +13,7 @@ use crate::{
     client::{BlockingClient, info_field},
     measure::OperationCost,
     process,
+    regressions::counters::{EventCounters, EventCounts, PerfEvent},
     report::median,
     server::{BenchServer, FlagDialect, ServerProgram},
     setup::SetupArgs,
@@ -30,7 +31,7 @@ const ROUND_SECONDS: f64 = 0.008;
 const ROUND_REQUESTS_MAX: usize = 2048;
 
 /// Running servers with the same data.
-pub(crate) struct WorkloadServers(Vec<(BenchServer, FlagDialect)>);
+pub(crate) struct WorkloadServers(Vec<(BenchServer, FlagDialect, EventCounters)>);
 
 /// The result of a row, or of loading a data set.
 pub(crate) struct RowMeasurement {
@@ -46,15 +47,20 @@ pub(crate) struct RowMeasurement {
 #[derive(Clone, Copy)]
 struct RoundSample {
     cpu_seconds: f64,
+    events: EventCounts,
     /// Since the server's start, so that no write between two rounds is missed.
     written_total: u64,
     reply_values: usize,
 }
 
 impl WorkloadServers {
-    /// Starts empty servers.
-    pub(crate) fn start(setup: &SetupArgs, programs: &[ServerProgram]) -> Result<Self> {
-        let mut servers: Vec<(BenchServer, FlagDialect)> = Vec::new();
+    /// Starts empty servers, and counts these events of each.
+    pub(crate) fn start(
+        setup: &SetupArgs,
+        programs: &[ServerProgram],
+        events: &[PerfEvent],
+    ) -> Result<Self> {
+        let mut servers: Vec<(BenchServer, FlagDialect, EventCounters)> = Vec::new();
         for program in programs {
             let start = || match program.dialect {
                 FlagDialect::Eagle { shards: 0 | 2.. } => {
@@ -63,7 +69,7 @@ impl WorkloadServers {
                 _ => setup.start(program),
             };
             let mut server = start()?;
-            if let Some((counterpart, _)) = servers.iter().find(|it| it.1 == program.dialect) {
+            if let Some((counterpart, ..)) = servers.iter().find(|it| it.1 == program.dialect) {
                 let core = gathering_core(counterpart)?;
                 for _ in 0..RESTARTS_MAX {
                     if gathering_core(&server)? == core {
@@ -72,7 +78,8 @@ impl WorkloadServers {
                     server = start()?;
                 }
             }
-            servers.push((server, program.dialect));
+            let counters = EventCounters::attach(server.pid(), events)?;
+            servers.push((server, program.dialect, counters));
         }
         Ok(Self(servers))
     }
@@ -96,6 +103,7 @@ impl WorkloadServers {
                 cpu_us: loaded.cpu_seconds * 1e6,
                 written_bytes: (loaded.written_total - empty.written_total) as f64,
                 memory_bytes: used_memory(&mut clients[0])? - empty_bytes,
+                events: loaded.events,
             });
             reply_values.push(loaded.reply_values);
         }
@@ -106,7 +114,7 @@ impl WorkloadServers {
     /// resident memory rose meanwhile.
     pub(crate) fn measure(&self, workload: &Workload, rounds: usize) -> Result<RowMeasurement> {
         let mut clients = self.connect(workload.connections)?;
-        let resident = self.0.iter().map(|(server, _)| process::reset_peak_resident(server.pid()));
+        let resident = self.0.iter().map(|(server, ..)| process::reset_peak_resident(server.pid()));
         let resident = resident.collect::<Result<Vec<_>>>()?;
         let mut numbers = match workload.requests {
             Some(requests) => 0..requests,
@@ -122,13 +130,16 @@ impl WorkloadServers {
             numbers = numbers.end..numbers.end + requests;
         }
         let (mut costs, mut reply_values) = (Vec::new(), Vec::new());
-        for (((server, _), samples), resident) in self.0.iter().zip(samples).zip(resident) {
+        for (((server, ..), samples), resident) in self.0.iter().zip(samples).zip(resident) {
             let written = samples[rounds].written_total - samples[0].written_total;
             let cpu_seconds = median(samples[1..].iter().map(|sample| sample.cpu_seconds));
             costs.push(OperationCost {
                 cpu_us: cpu_seconds * 1e6 / requests as f64,
                 written_bytes: written as f64 / (rounds * requests) as f64,
                 memory_bytes: server.peak_resident_bytes()?.saturating_sub(resident) as f64,
+                events: std::array::from_fn(|at| {
+                    median(samples[1..].iter().map(|sample| sample.events[at])) / requests as f64
+                }),
             });
             reply_values.push(samples.iter().map(|sample| sample.reply_values).sum());
         }
@@ -137,7 +148,7 @@ impl WorkloadServers {
 
     fn connect(&self, connections: usize) -> Result<Vec<Vec<BlockingClient>>> {
         let connect = |server: &BenchServer| (0..connections).map(|_| server.client()).collect();
-        self.0.iter().map(|(server, _)| connect(server)).collect()
+        self.0.iter().map(|(server, ..)| connect(server)).collect()
     }
 
     /// Sends ever more requests to estimate their cost. Returns the numbers of the first round.
@@ -150,7 +161,7 @@ impl WorkloadServers {
         loop {
             let batches = encode(&workload.templates, numbers.clone(), workload.pipeline);
             let mut seconds = 0_f64;
-            for ((server, _), clients) in self.0.iter().zip(&mut *clients) {
+            for ((server, ..), clients) in self.0.iter().zip(&mut *clients) {
                 let before = process::exact_cpu_seconds(server.pid())?;
                 send(clients, &batches).with_context(|| server.name.clone())?;
                 seconds = seconds.max(process::exact_cpu_seconds(server.pid())? - before);
@@ -171,7 +182,8 @@ impl WorkloadServers {
         clients: &mut [BlockingClient],
         batches: &[CommandBatch],
     ) -> Result<RoundSample> {
-        let (server, dialect) = &self.0[at];
+        let (server, dialect, counters) = &self.0[at];
+        let events_before = counters.totals()?;
         let before = process::exact_cpu_seconds(server.pid())?;
         let reply_values = send(clients, batches).with_context(|| server.name.clone())?;
         if matches!(dialect, FlagDialect::Eagle { .. }) {
@@ -179,7 +191,8 @@ impl WorkloadServers {
         }
         let cpu_seconds = cpu_seconds_when_idle(server)? - before;
         let written_total = process::disk_bytes(server.pid())?.written;
-        Ok(RoundSample { cpu_seconds, written_total, reply_values })
+        let events = counters.since(events_before)?;
+        Ok(RoundSample { cpu_seconds, events, written_total, reply_values })
     }
 }
 
