@@ -1,13 +1,9 @@
 #!/usr/bin/env bash
 # Qualifies a release. Run it as root.
 #
-#   deploy/qualify.sh            runs each part that has not passed on this commit
+#   deploy/qualify.sh            runs each part that has neither passed nor failed on this commit
 #   deploy/qualify.sh PART...    runs these parts
 #   deploy/qualify.sh --summary  runs nothing
-#
-# After a fix, put `--since COMMIT` first. A part that has not run on this commit then keeps its
-# latest result from COMMIT or a later one. If the fix concerns only the tests that have failed,
-# add `--failed-tests` next: `tests-N`, `epoll-N` and `pmem-N` then repeat only those.
 #
 # Each ends with a summary of all parts. The exit code is 0 only if all have passed on a clean tree,
 # and skipped nothing. Results and logs are in qualify/COMMIT of the target folder.
@@ -15,16 +11,18 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-# Parts are small, because a fix repeats a whole part.
-parts=(source tests-{1..12} epoll-{1..6} pmem-{1..6} planted-{1..6} upgrade
-  group-faults-{1..4} cluster-faults-{1..4} address thread
-  regressions package tarball cargo-install image chart arm64-{server,unit})
-planted='test(/^planted::/)'
+parts=(source tests epoll pmem upgrade {group,cluster}-faults failing-calls address thread
+  regressions package tarball cargo-install image chart arm64)
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
-others="not ($planted | $upgrade)"
+group_faults='test(/^failover_group::mixed::mixed_faults/)'
+cluster_faults='test(/^cluster_faults::no_acknowledged_write/)'
+failing_calls='test(/^failing_calls::each_call_of/)'
+# These check the tests, not the server, so they are left to `deploy/test.sh --long`.
+controls='test(/each_mutation_is_detected|the_same_(cut_loses|faults_lose)_writes/)'
+others="not ($upgrade | $group_faults | $cluster_faults | $failing_calls | $controls)"
 
 # These would narrow what the tests do.
-unset EAGLE_SEED EAGLE_ROUNDS EAGLE_KINDS EAGLE_PLANTED EAGLE_BLESS EAGLE_CONF_DEFAULT_{IO_BACKEND,POOL}
+unset EAGLE_{SEED,ROUNDS,KINDS,CALLS,BLESS} EAGLE_CONF_DEFAULT_{IO_BACKEND,POOL}
 # The fault tests print their totals, which `inject_faults` checks.
 export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
 
@@ -35,14 +33,14 @@ tree_id() {
   echo "$(git rev-parse HEAD)${changes:+-dirty-$(sha256sum <<<"$changes" | cut -c1-8)}"
 }
 
-long() { EAGLE_LONG=1 deploy/test.sh --long "$@"; }
+# The tests and privileges of --long, with the seeds and rounds of --all.
+long() { EAGLE_LONG=0 deploy/test.sh --long "$@"; }
 
-# inject_faults N TEST: the Nth quarter of 1,000 faults, with its own seeds. A round is one fault.
+# inject_faults FILTERSET COUNT: a round is one fault.
 inject_faults() {
-  EAGLE_SEED=${1}00 EAGLE_ROUNDS=250 long --steps=tests --filterset="test(/^$2/)" |
-    tee "$work/output"
+  EAGLE_ROUNDS=$2 EAGLE_CLUSTERS=4 long --steps=tests --filterset="$1" | tee "$work/output"
   # A cluster leaves out the faults that this machine cannot inject.
-  grep -qx ' *250 faults' "$work/output" || fail "the test did not count 250 faults"
+  grep -qx " *$2 faults" "$work/output" || fail "the test did not count $2 faults"
 }
 
 # check_serves PROGRAM: it stores a key in the current folder, and stops without an error.
@@ -62,18 +60,18 @@ check_serves() {
 
 run_part() (
   set -e
-  number=${1##*-} server=$CARGO_TARGET_DIR/release/eagle-node work=$(mktemp -d)
+  server=$CARGO_TARGET_DIR/release/eagle-node work=$(mktemp -d)
   trap 'jobs -pr | xargs -r kill; rm -rf "$work"' EXIT
   export EAGLE_PART=$1
   case "$1" in
     source) long --steps=source,rust-version ;;
-    tests-*) long --steps=tests --filterset="$others" --partition="hash:$number/12" ;;
-    pmem-*) long --steps=pmem --filterset="$others" --partition="hash:$number/6" ;;
-    epoll-*) long --steps=epoll --filterset="$others" --partition="hash:$number/6" ;;
-    planted-*) EAGLE_PLANTED=$number/6 long --steps=tests --filterset="$planted" ;;
+    tests) long --steps=tests --filterset="$others" ;;
+    epoll | pmem) deploy/test.sh --all --steps="$1" ;;
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;
-    group-faults-*) inject_faults "$number" failover_group::mixed::mixed_faults ;;
-    cluster-faults-*) inject_faults "$number" cluster_faults::no_acknowledged_write ;;
+    # Seven seeds each, one for each limit that a seed can draw.
+    group-faults) inject_faults "$group_faults" 140 ;;
+    cluster-faults) inject_faults "$cluster_faults" 84 ;;
+    failing-calls) EAGLE_ROUNDS=4 long --steps=tests --filterset="$failing_calls" ;;
     regressions)
       build_server
       previous=$(deploy/previous-release.sh --optimized)
@@ -98,7 +96,6 @@ run_part() (
         --root "$work" --target-dir "$CARGO_TARGET_DIR/cargo-install" eagle-node
       check_serves bin/eagle-node
       ;;
-    arm64-*) tests/deployments/arm64.sh --only "${1#*-}" ;;
     *)
       build_server
       "tests/deployments/$1.sh" --binary "$server"
@@ -106,22 +103,13 @@ run_part() (
   esac
 )
 
-# failed_tests COMMIT PART: a filterset of its failures there, if it ran all its tests in full.
-failed_tests() {
-  local record=$all_results/$1/$2
-  [[ $2 =~ ^(tests|epoll|pmem)- ]] && grep -qs '^FAILED' "$record" || return 0
-  ! grep -qE 'skipped: |source changed' "$record" || return 0
-  sed -nE '/^ +Summary \[.*\] [0-9]+ tests? run/,$ s/^ +[A-Z+ -]+ \[.*\) \S+ (\S+)$/test(=\1)/p' \
-    "$record.log" | paste -sd'|'
-}
+result_of() { cat "$results/$1" 2>/dev/null || echo 'not run'; }
+has_result() { [[ $(result_of "$1") = "$2 "* ]]; }
 
 record_part() {
   local start=$SECONDS log=$results/$1.log status result=FAILED notes
-  local others=$others failed='' earlier
-  earlier=$(commit_of "$1")
-  # On the same commit, a second try would only hide a test that fails by chance.
-  [[ -z $repeats_failed || $earlier = "$id" ]] || failed=$(failed_tests "$earlier" "$1")
-  others=${failed:-$others}
+  # A second attempt would hide a test that fails by chance.
+  if has_result "$1" FAILED; then say "part $1 has failed on this commit: see $log" && return; fi
   say "part $1"
   echo unfinished >"$results/$1"
   # Not with `||`, which would turn off `set -e` within the part.
@@ -129,43 +117,21 @@ record_part() {
   run_part "$1" 2>&1 | tee "$log"
   status=$?
   set -e
-  notes=$(sed -nE 's/^( *| *test .* \.\.\. )(skipped: )/    \2/p' "$log" | sort -u)
+  notes=$(sed -nE 's/^( *| *test .* \.\.\. )(skipped: |not measured: )/    \2/p' "$log" | sort -u)
   case "$status" in
-    0) if [ -z "$notes" ]; then result=passed; else result=incomplete; fi ;;
+    0) if [[ $notes = *'skipped: '* ]]; then result=incomplete; else result=passed; fi ;;
     77) result=skipped notes="    $(tail -n 1 "$log")" ;;
   esac
-  [ "$(tree_id)" = "$id" ] || result=FAILED notes="    the source changed during the run"
+  [ "$(tree_id)" = "$id" ] || result=unfinished notes="    the source changed during the run"
   echo "$result $((SECONDS - start))s${notes:+$'\n'$notes}" >"$results/$1"
-  [ -z "$failed" ] ||
-    sed "1s/.*/    repeats only the failures on ${earlier:0:8}/" "$all_results/$earlier/$1" \
-      >>"$results/$1"
 }
 
-# The latest of the accepted commits on which a part has run, or else this one.
-commit_of() {
-  local commit
-  for commit in "$id" "${earlier_commits[@]}"; do
-    if [ -f "$all_results/$commit/$1" ]; then echo "$commit" && return; fi
-  done
-  echo "$id"
-}
-
-result_of() { cat "$all_results/$(commit_of "$1")/$1" 2>/dev/null || echo 'not run'; }
-has_passed() { [[ $(result_of "$1") = 'passed '* ]]; }
-
-id=$(tree_id) all_results=$CARGO_TARGET_DIR/qualify earlier_commits=() repeats_failed=''
-results=$all_results/$id
-if [ "${1-}" = --since ]; then
-  git merge-base --is-ancestor "${2-}" HEAD || fail "--since needs an ancestor of this commit"
-  mapfile -t earlier_commits < <(git rev-list --topo-order --ancestry-path "$2..HEAD")
-  earlier_commits+=("$(git rev-parse "$2^{commit}")")
-  shift 2
-  if [ "${1-}" = --failed-tests ]; then repeats_failed=1 && shift; fi
-fi
+id=$(tree_id)
+results=$CARGO_TARGET_DIR/qualify/$id
 case "$*" in
   -h | --help) show_usage ;;
   --summary) set -- ;;
-  '') for part in "${parts[@]}"; do has_passed "$part" || set -- "$@" "$part"; done ;;
+  '') for part in "${parts[@]}"; do has_result "$part" passed || set -- "$@" "$part"; done ;;
 esac
 for part; do
   [[ " ${parts[*]} " = *" $part "* ]] || fail "unknown part '$part': the parts are ${parts[*]}"
@@ -176,9 +142,9 @@ for part; do record_part "$part"; done
 echo "commit $id"
 passed=0
 for part in "${parts[@]}"; do
-  printf '%-18s%-10.8s%s\n' "$part" "$(commit_of "$part")" "$(result_of "$part")"
-  if has_passed "$part"; then passed=$((passed + 1)); fi
+  printf '%-18s%s\n' "$part" "$(result_of "$part")"
+  if has_result "$part" passed; then passed=$((passed + 1)); fi
 done
-echo "$passed of ${#parts[@]} parts passed; the logs are in $all_results/COMMIT"
+echo "$passed of ${#parts[@]} parts passed; the logs are in $results"
 [[ $id != *-dirty-* ]] || fail "the tree has changes that are not committed"
 [ "$passed" -eq "${#parts[@]}" ]

@@ -7,14 +7,15 @@
 # --all adds format, lints, documentation, the tests with other programs, the slow tests, epoll,
 # emulated persistent memory and all seeds of the simulators. It needs cargo-nextest and micromamba.
 # --long also adds more seeds and rounds, the tests that need root or a virtual machine, the Debian
-# package, sanitizers and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds.
+# package, sanitizers and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds,
+# and EAGLE_LONG=0 keeps those of --all.
 #
 # With a FILTER, it only builds and runs the tests whose names contain it. After the build, a step
 # that fails does not stop the others; the exit code is 1 if any failed.
 #
 # deploy/qualify.sh divides a run with --steps=source,epoll,pmem,tests,address,thread,package,
-# rust-version (any of them), and with nextest's --filterset=SET and --partition=hash:M/N.
-# EAGLE_PART names the folder of its logs, so that parts can run at the same time.
+# rust-version (any of them), and with nextest's --filterset=SET.
+# EAGLE_PART names the folder of its logs.
 #
 # deploy/peers.sh fetches what the tests compare with, and names the variables by which they find it. Besides,
 #   EAGLE_PREVIOUS_BIN  is the previous release, which --long builds from git unless this is set
@@ -24,7 +25,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-all='' long='' steps='' filterset='' partition=''
+all='' long='' steps='' filterset=''
 filters=()
 for argument in "$@"; do
   case "$argument" in
@@ -32,7 +33,6 @@ for argument in "$@"; do
     --long) all=1 long=1 ;;
     --steps=*) steps=${argument#*=} ;;
     --filterset=*) filterset=${argument#*=} ;;
-    --partition=*) partition=$argument ;;
     -h | --help) show_usage ;;
     -*) fail "unknown option '$argument': this script knows --all, --long and test names" ;;
     *) filters+=("$argument") ;;
@@ -53,7 +53,7 @@ unset EAGLE_NODE_BIN
 need() { "${@:2}" >/dev/null 2>&1 || fail "this run needs $1"; }
 need_cargo
 [ -z "$long" ] || need "root, for namespaces and mounts" test "$(id -u)" -eq 0
-[ -z "$all$filterset$partition" ] ||
+[ -z "$all$filterset" ] ||
   need "nextest: cargo install cargo-nextest --locked" cargo nextest --version
 if is_selected source; then
   need "rustfmt: rustup component add rustfmt" cargo fmt --version
@@ -151,7 +151,7 @@ run_tests() {
   local none=fail status=0
   [ "${#filters[@]}" -eq 0 ] || none=pass
   cargo nextest run --binaries-metadata "$logs/programs.json" --profile "$profile" --no-tests "$none" \
-    --test-threads "$threads" --status-level pass ${partition:+"$partition"} \
+    --test-threads "$threads" --status-level pass \
     -E "$2${filterset:+ & ($filterset)}" -- ${selection[@]+"${selection[@]}"} 2>&1 |
     tee "$logs/$1.log" | sed -uE '/^ +PASS /{/[05]0\/[0-9]+\)/!d}' || status=$?
   cp "$top/target/nextest/$profile/junit.xml" "$logs/$1.xml" 2>/dev/null || true

@@ -74,18 +74,6 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(users::MUTATIONS)
 }
 
-/// The mutations whose names contain `selection`, or with `2/6` the second of six parts.
-fn select_mutations(selection: &str) -> Vec<&'static SourceMutation> {
-    let numbers: Result<Vec<usize>, _> = selection.split('/').map(str::parse).collect();
-    let Ok(&[part, parts]) = numbers.as_deref() else {
-        return all_mutations().filter(|mutation| mutation.name.contains(selection)).collect();
-    };
-    // Each part also runs its tests without a mutation, so few parts should share a test.
-    let mut all: Vec<_> = all_mutations().collect();
-    all.sort_by_key(|mutation| mutation.found_by.name);
-    all[(part - 1) * all.len() / parts..part * all.len() / parts].to_vec()
-}
-
 fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
 }
@@ -192,7 +180,8 @@ fn each_mutation_is_detected() {
     // The tests pass without mutations, and each mutation fails its test.
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("planted");
     copy_tree(workspace_root(), &dir);
-    let chosen = select_mutations(&std::env::var("EAGLE_PLANTED").unwrap_or_default());
+    let selection = std::env::var("EAGLE_PLANTED").unwrap_or_default();
+    let chosen = Vec::from_iter(all_mutations().filter(|it| it.name.contains(&selection)));
     assert!(!chosen.is_empty(), "EAGLE_PLANTED is a part of a name");
     let mut missed = Vec::new();
     let mut passed: Vec<&DetectingTest> = Vec::new();

@@ -61,58 +61,38 @@ fn assert_has_licenses(folder: &Path) {
 
 #[test]
 #[ignore = "needs git"]
-fn the_qualification_keeps_the_latest_result_of_each_part() {
-    // Only results from `--since` on count, and a later failure overrides a pass.
+fn the_qualification_counts_one_commit_and_repeats_no_failure() {
+    // A stub runs in place of the tests. Its notes must reach the summary.
     let [clone, target] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
     fs::create_dir(clone.path().join("deploy")).expect("a folder");
     for name in ["qualify.sh", "install.sh"] {
         fs::copy(deploy().join(name), clone.path().join("deploy").join(name)).expect("a script");
     }
     let git = |line: &str| stdout_of(Command::new("git").args(line.split(' ')).current_dir(&clone));
-    // In place of the tests, this prints which of them were selected.
-    std::os::unix::fs::symlink("/bin/echo", clone.path().join("deploy/test.sh")).expect("a link");
+    let stub = clone.path().join("deploy/test.sh");
+    fs::write(&stub, "#!/bin/sh\neval \"$STUB\"\n").expect("a script");
+    stdout_of(Command::new("chmod").arg("+x").arg(stub));
     git("init");
     git("add deploy");
-    let commit_with = |results: &[(&str, &str)]| {
-        git("-c user.name=a -c user.email=a@example.com commit --no-gpg-sign --allow-empty -m a");
-        let commit = git("rev-parse HEAD");
-        let folder = target.path().join("qualify").join(commit.trim());
-        fs::create_dir_all(&folder).expect("a folder");
-        for (part, result) in results {
-            fs::write(folder.join(part), format!("{result} 1s\n")).expect("a file");
-            let log =
-                " Summary [ 2s] 9 tests run\n FAIL [ 1s] (1/9) x a::b\n TIMEOUT [ 1s] (2/9) x c";
-            fs::write(folder.join(format!("{part}.log")), log).expect("a file");
-        }
-        commit[..8].to_owned()
-    };
-    commit_with(&[("chart", "passed")]);
-    let first = commit_with(&[("source", "passed"), ("image", "passed"), ("upgrade", "FAILED")]);
-    let second = commit_with(&[("image", "FAILED"), ("tests-2", "FAILED")]);
-    let head = commit_with(&[("upgrade", "passed")]);
-    let qualify = |options: &[&str], last: &str| {
+    let commit =
+        "-c user.name=a -c user.email=a@example.com commit --no-gpg-sign --allow-empty -m a";
+    let check = |argument: &str, stub: &str, expected: &str| {
         let mut script = Command::new("bash");
-        script.arg(clone.path().join("deploy/qualify.sh")).args(options).arg(last);
+        script.arg(clone.path().join("deploy/qualify.sh")).arg(argument).env("STUB", stub);
         let output = script.env("CARGO_TARGET_DIR", target.path()).output().expect("it runs");
-        assert!(!output.status.success());
-        Vec::from_iter(output_text(&output).split_whitespace()).join(" ")
+        let text = Vec::from_iter(output_text(&output).split_whitespace()).join(" ");
+        assert!(!output.status.success() && text.contains(expected), "{expected}: {text}");
     };
-    let summary = |options: &[&str]| qualify(options, "--summary");
-    let text = summary(&["--since", &first]);
-    for line in [
-        format!("source {first} passed"),
-        format!("image {second} FAILED"),
-        format!("upgrade {head} passed"),
-        format!("chart {head} not run"),
-        " 2 of ".to_owned(),
-    ] {
-        assert!(text.contains(&line), "{line}: {text}");
-    }
-    assert!(summary(&[]).contains(&format!("source {head} not run")));
-    assert!(summary(&["--since", "unknown"]).contains("needs an ancestor"));
-    let text = qualify(&["--since", &first, "--failed-tests"], "tests-2");
-    assert!(text.contains("--filterset=test(=a::b)|test(=c) "), "{text}");
-    assert!(text.contains(&format!("repeats only the failures on {second}")), "{text}");
+    git(commit);
+    check("source", "echo not measured: a", "source passed");
+    check("--summary", "", "not measured: a");
+    check("tests", "false", "tests FAILED");
+    check("tests", "true", "tests FAILED");
+    check("epoll", "echo skipped: a", "epoll incomplete");
+    check("epoll", "true", " 2 of ");
+    check("group-faults", "echo 139 faults", "group-faults FAILED");
+    git(commit);
+    check("--summary", "", " 0 of ");
 }
 
 #[test]
