@@ -346,6 +346,7 @@ impl PoolSet {
         }
         .run()?;
         self.existing_pools = find_in_dirs(&self.dirs)?;
+        assert_eq!(self.existing_pools.len(), numa_nodes.len(), "each shard has a new pool");
         Ok(())
     }
 

@@ -361,10 +361,13 @@ fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> 
             sync_parent(path)?;
         }
     }
-    let new: Vec<&str> = lines.iter().filter_map(|line| line.strip_prefix('+')).collect();
-    for path in
-        lines.iter().filter_map(|line| line.strip_prefix('-')).filter(|path| !new.contains(path))
-    {
+    // The marker may name one file by two paths, as with a symbolic link in `pool-dirs`.
+    let new = lines.iter().filter_map(|line| line.strip_prefix('+')).map(Path::new);
+    let new = new.map(canonical_path).collect::<Result<Vec<_>, _>>()?;
+    for path in lines.iter().filter_map(|line| line.strip_prefix('-')) {
+        if new.contains(&canonical_path(Path::new(path))?) {
+            continue;
+        }
         remove(&checkpoint_path(Path::new(path)))?;
         remove(&index_path(Path::new(path)))?;
         remove(Path::new(path))?;
@@ -372,6 +375,11 @@ fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> 
     }
     remove(&dir.join(MARKER_FILE))?;
     sync_parent(&dir.join(MARKER_FILE))
+}
+
+/// `None` if the file does not exist.
+fn canonical_path(path: &Path) -> Result<Option<PathBuf>, StartError> {
+    on_file(path, |path| file_ops::optional(fs::canonicalize(path)))
 }
 
 fn remove(path: &Path) -> Result<(), StartError> {

@@ -232,3 +232,16 @@ fn a_snapshot_under_another_name_does_not_make_the_old_one_placed() {
     stop(server);
     assert_eq!(call(&start(&folder, &[]), "GET key"), "friday");
 }
+
+#[test]
+fn a_resharding_keeps_the_pools_in_a_folder_with_two_paths() {
+    // The new pools must not be taken for the old ones, whose paths are canonical.
+    for dirs in [".", "link"] {
+        let folder = new_folder();
+        run_in(&folder, "mkdir pools; ln -s pools link");
+        for (shards, count) in [("2", "1"), ("1", "2"), ("3", "3")] {
+            let server = start(&folder, &["--pool-dirs", dirs, "--shards", shards]);
+            assert_eq!(call(&server, "INCR starts"), count, "{dirs}");
+        }
+    }
+}
