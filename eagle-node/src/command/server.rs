@@ -73,7 +73,9 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     }
     core.shared().integrity.may_stop_unsaved.store(no_save || force, Ordering::Release);
     let saves_by_default = !core.config().save.is_empty() || core.shared().needs_rescue_snapshot();
-    let wants_snapshot = save || !no_save && saves_by_default;
+    // As in Redis, partly loaded data is never saved: it would replace the file that is loading.
+    let wants_snapshot =
+        (save || !no_save && saves_by_default) && !core.shared().loading.is_loading();
     if wants_snapshot && !(force && core.engine.has_storage_failed()) {
         // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
@@ -115,5 +117,18 @@ mod tests {
         assert!(!fixture.shut_down);
         assert_eq!(fixture.call(client, "SHUTDOWN NOSAVE NOW"), "");
         assert!(fixture.shut_down && fixture.is_closed(client));
+    }
+
+    #[test]
+    fn shutdown_saves_nothing_while_loading() {
+        // No thread writes snapshots here, so the node only stops if it takes none.
+        for request in ["SHUTDOWN", "SHUTDOWN SAVE"] {
+            let config = Config { save: "900 1".to_owned(), ..Config::default() };
+            let mut fixture = TestNode::new(2, config);
+            let client = fixture.connect(1);
+            fixture.cores[0].shared().loading.begin_import(1, 1);
+            assert_eq!(fixture.call(client, request), "");
+            assert!(fixture.shut_down, "{request}");
+        }
     }
 }

@@ -52,7 +52,7 @@ pub(super) struct TestClient {
 
 /// A node whose cores all run in the test's thread.
 pub(super) struct TestNode {
-    cores: Vec<Core>,
+    pub(super) cores: Vec<Core>,
     pub(super) now: TurnTime,
     connected: u32,
     /// Bytes sent to clients and not yet read by the test.
