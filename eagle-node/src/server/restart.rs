@@ -61,13 +61,21 @@ struct RestartState {
 impl RestartState {
     /// The state of a server that has had no clients since its start.
     fn new(reason: RestartReason, config: &Config) -> Self {
-        // The pools stay in the first folder, and the role has a file there.
-        let rows = table::TABLE.iter().filter(|row| row.is_mutable);
+        // The restart must open the same pools, whatever the configuration file says by now. They
+        // stay in the first folder, and the role has a file there.
+        let locations = ["pool", "pool-dirs", "cluster-config-file"];
+        let dir = config.launch.data_dir.clone();
+        let dir = dir.map(|dir| ("dir".to_owned(), Some(dir.into_bytes())));
+        let rows =
+            table::TABLE.iter().filter(|row| row.is_mutable || locations.contains(&row.name));
         let kept = rows.filter(|row| !["dir", "replicaof"].contains(&row.name));
         let earlier = INHERITED.get();
         Self {
             reason,
-            directives: kept.map(|row| (row.name.to_owned(), row.configured(config))).collect(),
+            directives: kept
+                .map(|row| (row.name.to_owned(), row.configured(config)))
+                .chain(dir)
+                .collect(),
             users: earlier.and_then(|state| state.users.clone()),
             oversized: earlier.map(|state| state.oversized.clone()).unwrap_or_default(),
             was_ready: earlier.is_some_and(|state| state.was_ready),

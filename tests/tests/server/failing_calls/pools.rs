@@ -122,3 +122,23 @@ fn a_resharding_completes_an_interrupted_flush() {
     node.restart();
     assert_eq!(node.call("HGET key n; FT._LIST").unwrap(), "7 new");
 }
+
+#[test]
+fn a_restart_opens_the_same_pools_after_a_change_of_the_configuration_file() {
+    // Each of the new lines would make it start empty.
+    let trial = Trial::new(None);
+    let mut node = trial.node(0, "");
+    let (file, dir) = (node.path("eagle.conf"), node.path("data"));
+    let options = "--bind 127.0.0.1 --admin-port 0 --shards 1 --enable-debug-command yes";
+    fs::create_dir(dir.join("pools")).unwrap();
+    fs::write(&file, format!("dir {}\npool file\npool-dirs pools\n", dir.display())).unwrap();
+    node.spawn(&format!("{} {options} --port {} --snapshot-dir", file.display(), node.port));
+    wait_until("the start", || node.call("CLIENT DURABILITY always; SET key friday").is_ok());
+    fs::write(&file, format!("dir {}\npool none\n", node.path("").display())).unwrap();
+    node.call("DEBUG STORAGE FAIL-SYNC 5").unwrap();
+    node.call(&format!("CLIENT DURABILITY always; {WRITE}")).unwrap_err();
+    node.call("DEBUG STORAGE OFF").unwrap();
+    wait_until("the restart", || node.log().matches("DB loaded from disk").count() == 2);
+    node.await_recovery();
+    assert_eq!(node.call("GET key").unwrap(), "friday");
+}
