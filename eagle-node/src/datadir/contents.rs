@@ -29,7 +29,7 @@ use crate::{
         files::{ImportPlan, TARGET_FILE},
         known_files::{FileFingerprint, KnownFiles},
         placed_snapshot::is_newer_than_note,
-        source::{PoolUse, own_file_suffix, restored_aof, snapshot_paths},
+        source::{PoolUse, may_share_dir, own_file_suffix, restored_aof, snapshot_paths},
     },
     os::start_error::StartError,
     release::{self, FeatureVersion},
@@ -256,9 +256,14 @@ pub(crate) fn protect_unloaded(
         // The snapshots of earlier pools may be all that is left of their data.
         KnownFiles::read(config).replace(&[])?;
     }
+    let record = dir.join(POOLS_FILE);
+    if config.pool == PoolMode::None && !may_share_dir(config) && file_ops::exists(&record)? {
+        // The unused pools will lack the data of this run's snapshots, as restored ones do.
+        write_record(&record, 0, 0);
+    }
     let files = match plan.import {
         // They belong to pools that are missing now, and the import replaces them.
-        Some(_) if new_seed.is_some() && file_ops::exists(&dir.join(POOLS_FILE))? => {
+        Some(_) if new_seed.is_some() && file_ops::exists(&record)? => {
             vec![dir.join(functions::FILE_NAME), dir.join(index_definitions::FILE_NAME)]
         }
         None if plan.pools == PoolUse::None && config.replica.primary.is_empty() => {

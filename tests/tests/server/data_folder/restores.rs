@@ -245,3 +245,17 @@ fn a_resharding_keeps_the_pools_in_a_folder_with_two_paths() {
         }
     }
 }
+
+#[test]
+fn the_snapshot_of_a_run_without_pools_survives_their_return() {
+    // It is the only copy of that run's writes.
+    let (folder, server) = flushed_server();
+    stop(server);
+    let server = start(&folder, &["--pool", "none"]);
+    assert_eq!([call(&server, "SET key friday"), call(&server, "SAVE")], ["OK"; 2]);
+    stop(server);
+    let server = start(&folder, &[]);
+    assert!(server.wait_for_log("dump.rdb' is not loaded"));
+    assert_eq!(call(&server, "SAVE"), "OK");
+    assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
+}
