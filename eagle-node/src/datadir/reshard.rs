@@ -95,6 +95,17 @@ pub(super) fn recover_interrupted(dir: &Path, directories: &[PathBuf]) -> Result
         }
         return Ok(());
     };
+    // The marker of a copy may name the pools of the original, which this process has not locked.
+    for path in text.lines().filter_map(|line| line.get(1..)) {
+        let directory = canonical_path(file_ops::directory_of(Path::new(path)))?;
+        if directory.is_none_or(|directory| !directories.contains(&directory)) {
+            return Err(StartError::Pools(format!(
+                "An interrupted resharding names '{path}', which is not in this node's folders: \
+                 correct 'pool-dirs', or the paths in '{}'.",
+                dir.join(MARKER_FILE).display()
+            )));
+        }
+    }
     tracing::warn!(
         "A change of the number of shards was interrupted. The new pools are complete and are used"
     );

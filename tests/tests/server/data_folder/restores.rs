@@ -259,3 +259,15 @@ fn the_snapshot_of_a_run_without_pools_survives_their_return() {
     assert_eq!(call(&server, "SAVE"), "OK");
     assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
 }
+
+#[test]
+fn a_copy_does_not_finish_the_resharding_of_its_original() {
+    // It would remove its own marker, and then its new pools.
+    let (folder, copy, options) = (new_folder(), new_folder(), ["--pool-dirs", "a b"]);
+    run_in(&folder, "mkdir a b");
+    stop(start(&folder, &options));
+    run_in(&folder, r#"printf '+%s\n' "$0"/*/shard-00.pool "$0"/*/shard-01.pool >eagle.dealt"#);
+    copy_files(folder.path(), "a b eagle.*", copy.path());
+    assert!(super::try_start(&copy, &options).is_none());
+    assert_eq!(files_in(copy.path(), "eagle.dealt").len(), 1);
+}
