@@ -87,7 +87,9 @@ impl ClusterStore {
         });
         let format = FeatureVersion::FIRST.formats().cluster;
         let mut store = Self {
-            path: path.to_path_buf(),
+            // `CONFIG SET dir` may change the working directory before the file is reopened.
+            path: std::path::absolute(path)
+                .map_err(|error| StoreError::Open(path.to_path_buf(), error))?,
             database,
             has_sync_failed,
             stored_format: format,

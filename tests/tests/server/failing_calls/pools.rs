@@ -142,3 +142,16 @@ fn a_restart_opens_the_same_pools_after_a_change_of_the_configuration_file() {
     node.await_recovery();
     assert_eq!(node.call("GET key").unwrap(), "friday");
 }
+
+#[test]
+fn the_cluster_state_is_reopened_in_its_first_folder() {
+    // A failed write closes the file.
+    let trial = Trial::new(Some("write data/nodes.conf"));
+    let options = "--shards 1 --enable-protected-configs yes --cluster-enabled yes";
+    let mut node = trial.node(0, &format!("{options} --cluster-port {}", trial.port + 1));
+    node.restart();
+    node.call(&format!("CLUSTER ADDSLOTS 0; CONFIG SET dir {}", node.path("").display())).unwrap();
+    trial.plan.armed(|| drop(node.call("CLUSTER ADDSLOTS 1")));
+    wait_until("a change", || node.call("CLUSTER ADDSLOTS 2").is_ok());
+    assert!(trial.plan.has_fired() && fs::metadata(node.path("nodes.conf")).is_err());
+}
