@@ -158,6 +158,7 @@ fn a_primary_saves_its_data_if_all_pools_are_deleted() {
     let files = fs::read_dir(group.dirs[primary].path().join("snapshots")).expect("a folder");
     let mut paths = files.flatten().map(|file| file.path().display().to_string());
     let saved = paths.find(|path| path.contains("-unloaded-")).expect("a snapshot");
+    let _old_dir = std::sync::Arc::clone(&group.dirs[primary]);
     group.lose_disk(primary);
     assert!(group.try_start(primary, &["--load-snapshot".to_owned(), saved]));
     group.wait_for_reply(primary, "GET key", "friday");
