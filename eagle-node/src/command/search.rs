@@ -352,7 +352,7 @@ mod tests {
     #[test]
     fn temporary_indexes_expire_when_unused() {
         // Their documents are deleted too. A search on any core counts as a use, and so does a new
-        // document.
+        // document. Steps of the wall clock do not count as idle time.
         let mut fixture = TestNode::new(2, Config::default());
         let (one, other) = (fixture.connect(0), fixture.connect(1));
         let created =
@@ -362,11 +362,14 @@ mod tests {
         fixture.tick();
         for number in 0..6 {
             fixture.advance(6_000);
+            fixture.now.unix.0 += 3_600_000;
+            fixture.tick();
             let line = format!("HSET b:{number} t sea");
             request(&mut fixture, other, if number % 2 == 0 { &line } else { "FT.SEARCH i sea" });
             fixture.tick();
         }
         assert_eq!(request(&mut fixture, one, "FT._LIST"), "*1 $1 i");
+        fixture.now.unix.0 -= 3_600_000;
         fixture.advance(11_000);
         fixture.tick();
         assert_eq!(request(&mut fixture, one, "FT._LIST"), "*0");

@@ -57,7 +57,7 @@ impl Core {
         if !self.can_drop_index() {
             return;
         }
-        if let Some(name) = self.engine.shard.find_idle_index(now.unix) {
+        if let Some(name) = self.engine.shard.find_idle_index(self.shared.steady_time(now)) {
             self.start_index_drop(NO_CLIENT, &name, QUERY_LAST_USE);
         }
     }
@@ -123,8 +123,8 @@ impl Core {
         let is_usage_query = fan_out.args.as_args().get(3) == Some(QUERY_LAST_USE);
         let is_abandoned = client != NO_CLIENT
             && !(self.sessions.is_open(client) && self.is_still_allowed(client, index));
-        if is_usage_query && can_drop && self.engine.shard.is_index_idle(&name, max_count, now.unix)
-        {
+        let time = self.shared.steady_time(now);
+        if is_usage_query && can_drop && self.engine.shard.is_index_idle(&name, max_count, time) {
             let args = [&b"ft.dropindex"[..], &name, b"DD", DELETE_SLICE];
             self.ongoing.fan_outs[index as usize].args = args.into_iter().collect();
             return self.request_reports(index);

@@ -162,7 +162,7 @@ impl Shard {
             contents,
             default_count,
             idle_ms,
-            last_used: self.now,
+            last_used: self.idle_clock,
             timed_out,
             memory,
         });

@@ -282,11 +282,11 @@ impl Shard {
         reports_stats: bool,
     ) -> Result<WireWriter, SearchError> {
         let request = search.request_for(&self.search.catalog)?;
-        let now = self.now;
+        let now = self.idle_clock;
         self.search.last_id += 1;
         let (id, memory) = (self.search.last_id, self.search.memory.clone());
         let local = self.local_index(&request.definition.name)?;
-        local.last_used = now;
+        local.last_used = local.last_used.max(now);
         let task = SearchTask::new(id, request, &local.index, reports_stats, now, &memory);
         self.run_search_slice(task, false)
     }
@@ -314,7 +314,7 @@ impl Shard {
         mut task: SearchTask,
         is_last: bool,
     ) -> Result<WireWriter, SearchError> {
-        task.last_used = self.now;
+        task.last_used = self.idle_clock;
         let index_id = task.request.definition.id;
         let local = self.search.indexes.iter().find(|local| local.index.definition.id == index_id);
         let index = &local.ok_or(ExecutionError::IndexDropped)?.index;
@@ -441,7 +441,7 @@ impl Shard {
         slot: &ReferenceSlot,
     ) -> Result<WireWriter, SearchError> {
         let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToRead)?;
-        let (count, now) = (count.map(|count| count as usize), self.now);
+        let (count, now) = (count.map(|count| count as usize), self.idle_clock);
         let mut wire = WireWriter::with_tag(b'=');
         self.search.cursors[at].read_rows(count, now, slot, &mut wire);
         self.search.cursors.retain(|cursor| !cursor.has_ended(now));

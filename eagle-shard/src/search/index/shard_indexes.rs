@@ -112,7 +112,7 @@ pub(crate) struct LocalIndex {
     pub(crate) handled_keys: Vec<PoolOffset>,
     pub(crate) unread: UnreadDocuments,
     expired: ExpiredDocuments,
-    /// When it was last searched or got a document.
+    /// When it was last searched or got a document, by `Shard::idle_clock`.
     pub(crate) last_used: UnixMs,
     /// It has scanned the existing keys, unlike a new index with `SKIPINITIALSCAN`.
     pub(crate) has_scanned: bool,
@@ -310,7 +310,7 @@ impl LocalIndexes {
             if !index.definition.covers_key(key) {
                 continue;
             }
-            *last_used = shard.now;
+            *last_used = shard.idle_clock.max(*last_used);
             if let Some(restore) = restore.as_mut().filter(|restore| !restore.is_loaded) {
                 restore.add_key(key);
                 continue;
@@ -385,7 +385,7 @@ impl Shard {
     /// `SKIPINITIALSCAN`.
     pub fn set_catalog(&mut self, catalog: &Arc<IndexCatalog>, is_startup: bool) {
         self.index_dirty_keys();
-        self.search.apply_catalog(catalog, is_startup, self.now);
+        self.search.apply_catalog(catalog, is_startup, self.idle_clock);
         let dirty = &mut self.changes.dirty_keys;
         dirty.prefixes.clear();
         for definition in catalog.definitions() {
@@ -420,16 +420,16 @@ impl Shard {
         let dirty = &mut self.changes.dirty_keys;
         let keys = std::mem::take(&mut dirty.keys);
         if std::mem::take(&mut dirty.is_swapped) {
-            search.reset_indexes(true, self.now);
+            search.reset_indexes(true, self.idle_clock);
         }
         if search.keeps_definitions_on_flush && std::mem::take(&mut dirty.is_flushed) {
-            search.reset_indexes(false, self.now);
+            search.reset_indexes(false, self.idle_clock);
         }
         if std::mem::take(&mut dirty.is_flushed) {
             // As in Redis, a flush also drops indexes and dictionaries.
             search.was_flushed = !search.catalog.is_empty();
             let catalog = Arc::new(search.catalog.after_flush());
-            search.apply_catalog(&catalog, false, self.now);
+            search.apply_catalog(&catalog, false, self.idle_clock);
             dirty.prefixes.clear();
         }
         keys.iter().for_each(|key| search.reindex_key(self, key, 0..search.indexes.len()));
@@ -480,7 +480,7 @@ impl Shard {
 
     /// Drops the search tasks that their clients have abandoned, and the cursors that have ended.
     pub(crate) fn drop_abandoned_searches(&mut self) {
-        let now = self.now;
+        let now = self.idle_clock;
         self.search.tasks.retain(|task| now.0.saturating_sub(task.last_used.0) < TASK_IDLE_MS_MAX);
         self.search.cursors.retain(|cursor| !cursor.has_ended(now));
     }
@@ -528,7 +528,7 @@ impl Shard {
         let mut is_waiting = false;
         for at in 0..search.indexes.len() {
             if search.indexes[at].build.is_some() {
-                search.indexes[at].last_used = self.now;
+                search.indexes[at].last_used = self.idle_clock;
             }
             done += self.catch_up_index(&mut search, at, records.saturating_sub(done));
             while done < records
@@ -631,7 +631,8 @@ impl Shard {
         self.search.are_idle_timers_suspended = true;
     }
 
-    /// A temporary index whose idle time has run out on this shard.
+    /// A temporary index whose idle time has run out on this shard. `now` is monotonic, as in
+    /// [`Shard::set_monotonic_time`]: a step of the wall clock must not delete its documents.
     #[must_use]
     pub fn find_idle_index(&mut self, now: UnixMs) -> Option<Vec<u8>> {
         if std::mem::take(&mut self.search.are_idle_timers_suspended) {

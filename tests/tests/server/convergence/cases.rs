@@ -8,7 +8,6 @@ use std::{
 };
 
 use eagle_tests::{
-    clock::TestClock,
     cluster::CLUSTER_TIMEOUT,
     fuzz::crc64,
     process::{ServerProcess, eagledb_path},
@@ -205,13 +204,13 @@ fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
     // The replica has seen no search for longer than that time. It still drops the index
     // eventually.
     const IDLE: Duration = Duration::from_secs(3);
-    // The primary's clock stands still, so its index is never idle.
-    let clock = TestClock::new();
-    let primary = ServerProcess::eagledb_with(&clock.variables(), &["--pool", "none"]);
+    let primary = eagledb(1, "none");
     let replica = eagledb(2, "none");
     replicate(&replica, &primary);
     catch_up(&primary, &replica);
-    pipeline(&primary, &["FT.CREATE i TEMPORARY 3 SCHEMA t TEXT", "HSET doc t lamp"]);
+    // A paused primary drops no index.
+    let pause = "CLIENT PAUSE 600000 WRITE";
+    pipeline(&primary, &["FT.CREATE i TEMPORARY 3 SCHEMA t TEXT", "HSET doc t lamp", pause]);
     wait_until(&replica, "it has the document", || send_command(&replica, "DBSIZE") == "1");
     thread::sleep(IDLE);
     let promoted = Instant::now();
