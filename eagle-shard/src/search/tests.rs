@@ -42,7 +42,7 @@ fn words(line: &str) -> OwnedArgs {
 pub(super) struct SearchFixture {
     pub(super) shard: Shard,
     commands: SpecLookup,
-    now: u64,
+    pub(super) now: u64,
 }
 
 impl SearchFixture {

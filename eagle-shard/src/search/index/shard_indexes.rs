@@ -199,7 +199,7 @@ pub(crate) struct LocalIndexes {
 impl LocalIndexes {
     /// The approximate memory of the indexes. Tasks and cursors count in [`SearchMemory`] instead.
     pub(crate) fn bytes(&self) -> usize {
-        self.indexes.iter().map(|local| local.index.bytes()).sum()
+        self.indexes.iter().map(|local| local.index.bytes() + local.expired.bytes).sum()
     }
 
     /// The running searches.

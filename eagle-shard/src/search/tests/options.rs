@@ -319,3 +319,17 @@ fn a_descending_sort_reverses_ties_too() {
     assert_eq!(fixture.keys("* SORTBY t ASC"), ":5 a b c d e");
     assert_eq!(fixture.keys("* SORTBY t DESC"), ":5 c b a e d");
 }
+
+#[test]
+fn the_names_of_expired_documents_count_as_memory_until_they_are_deleted() {
+    // The index is built after the expiry, so it holds nothing else.
+    let key = "k".repeat(200);
+    let mut fixture = SearchFixture::new(&[&format!("HSET {key} t x"), &format!("EXPIRE {key} 1")]);
+    fixture.now += 2_000;
+    fixture.run("ft.create i SCHEMA t TAG");
+    assert_eq!(fixture.keys("*"), ":0");
+    let bytes = fixture.shard.search.bytes();
+    fixture.run(&format!("DEL {key}"));
+    fixture.shard.index_at_turn_end();
+    assert!(fixture.shard.search.bytes() + key.len() <= bytes);
+}

@@ -11,6 +11,11 @@ use crate::shard::Shard;
 /// A smaller step of the wall clock may be a delay between the readings of the two clocks.
 const STEP_MS_MIN: i64 = 100;
 
+/// The approximate memory of a key in a set, with its share of a tree node.
+fn entry_bytes(key: &[u8]) -> usize {
+    key.len() + 40
+}
+
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct ExpiredDocuments {
@@ -19,6 +24,8 @@ pub(super) struct ExpiredDocuments {
     offset_ms: i64,
     /// The keys that were added before the clock was set back.
     due: BTreeSet<Box<[u8]>>,
+    /// The memory of both sets. A key is in at most one, and only while it exists.
+    pub(super) bytes: usize,
 }
 
 impl ExpiredDocuments {
@@ -40,14 +47,16 @@ impl ExpiredDocuments {
                     })
             }
         };
+        if self.keys.remove(key) || self.due.remove(key) {
+            self.bytes -= entry_bytes(key);
+        }
         if has_expired {
             let offset_ms = shard.idle_clock_ahead_ms.cast_signed();
             if self.keys.is_empty() || offset_ms < self.offset_ms {
                 self.offset_ms = offset_ms;
             }
             self.keys.insert(key.into());
-        } else {
-            self.keys.remove(key);
+            self.bytes += entry_bytes(key);
         }
     }
 
@@ -66,6 +75,8 @@ impl ExpiredDocuments {
         if self.is_clock_set_back(shard) {
             self.due.append(&mut self.keys);
         }
-        std::iter::from_fn(|| self.due.pop_first()).take(count).collect()
+        let keys: Vec<_> = std::iter::from_fn(|| self.due.pop_first()).take(count).collect();
+        self.bytes -= keys.iter().map(|key| entry_bytes(key)).sum::<usize>();
+        keys
     }
 }
