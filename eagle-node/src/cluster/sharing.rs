@@ -187,19 +187,23 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
     let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_script);
     let (version, start) = (view.topology.version(), Instant::now());
     let mut nodes = Vec::from_iter(reachable.map(|(node, _)| *node));
-    // A stalled or partitioned primary accepts writes with the old users, until its lease ends.
-    let timeout_ms = if is_script { 0 } else { shared.config().1.failover_timeout_ms() };
+    let own_timeout_ms = shared.config().1.failover_timeout_ms();
     loop {
         let Some(unconfirmed) = unconfirmed_nodes(cluster, &nodes, version) else { return false };
         nodes = unconfirmed;
         let Some(view) = shared.cluster.view() else { return true };
-        let is_recent = |link: &NodeLink| {
-            link.overdue_ms < timeout_ms || unix_ms().abs_diff(link.since_unix_ms) < timeout_ms
-        };
+        // A stalled or partitioned primary accepts writes with the old users, until its lease ends.
         nodes.retain(|node| {
-            view.links.get(node).is_some_and(is_recent) && !view.topology.slots_of(*node).is_empty()
+            let announced_ms = view.topology.announced_timeout_ms(*node);
+            let timeout_ms = own_timeout_ms.max(announced_ms.unwrap_or_default());
+            let is_recent = |link: &NodeLink| {
+                link.overdue_ms < timeout_ms || unix_ms().abs_diff(link.since_unix_ms) < timeout_ms
+            };
+            start.elapsed() < Duration::from_millis(timeout_ms)
+                && view.links.get(node).is_some_and(is_recent)
+                && !view.topology.slots_of(*node).is_empty()
         });
-        if nodes.is_empty() || start.elapsed() >= Duration::from_millis(timeout_ms) {
+        if nodes.is_empty() || is_script {
             return true;
         }
         thread::sleep(Duration::from_millis(PROPAGATION_TIMEOUT_MS / 10));

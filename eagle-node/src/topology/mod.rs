@@ -275,6 +275,11 @@ impl Topology {
             && !self.is_migration_target(node)
     }
 
+    /// The `cluster-node-timeout` that a node has announced, if any, in milliseconds.
+    pub(crate) fn announced_timeout_ms(&self, node: NodeId) -> Option<u64> {
+        Some(self.node(node)?.addresses.node_timeout_ms).filter(|ms| *ms > 0)
+    }
+
     /// The longest lease that any member of a group may hold as its primary, in milliseconds.
     #[must_use]
     pub fn longest_lease_ms(&self, group: &ReplicaGroup) -> u64 {

@@ -213,7 +213,9 @@ impl SlotView {
             && requested_us > 0
             && view.topology.group_of(view.me)?.replicas.is_empty()
             && view.topology.nodes().any(|node| node.id != view.me);
-        needs_lease.then(|| requested_us + config.failover_timeout_ms() * 1000)
+        // The other nodes may not know of a longer timeout yet.
+        let announced_ms = view.topology.announced_timeout_ms(view.me).unwrap_or(u64::MAX);
+        needs_lease.then(|| requested_us + config.failover_timeout_ms().min(announced_ms) * 1000)
     }
 
     /// Recomputes when this primary's lease expires.

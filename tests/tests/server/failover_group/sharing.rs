@@ -199,3 +199,22 @@ fn a_cluster_shares_only_when_all_its_nodes_can() {
     assert_eq!(call(1, "ACL USERS"), "app default");
     wait(2, &meet(0), "This cluster shares users or scripts");
 }
+
+#[test]
+fn a_change_of_users_outlasts_the_longer_timeout_of_a_silent_primary() {
+    // That primary's lease lasts for its own timeout.
+    let cluster = TestCluster::start(3, &["--cluster-share-users", "yes"]);
+    cluster.nodes[2].set_node_timeout(600_000);
+    cluster.create(3);
+    cluster.await_voters(3);
+    cluster.nodes[0].set_node_timeout(1_000);
+    let address = cluster.nodes[0].process.address();
+    let mut client = Connection::open(address, PATIENCE).expect("it listens");
+    cluster.nodes[2].process.signal("STOP");
+    let change = std::thread::spawn(move || client.text("ACL SETUSER app off"));
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    let is_early = change.is_finished();
+    cluster.nodes[2].process.signal("CONT");
+    let reply = change.join().expect("a reply");
+    assert!(!is_early || reply != "OK");
+}
