@@ -617,6 +617,11 @@ mod tests {
             assert_eq!(fixture.call(client, "SET b 1"), "+OK\r\n");
             fixture.advance(60_000);
             assert!(fixture.call(client, "SET b 2").starts_with(reply));
+            for line in ["FLUSHALL", "KEYS *", "EVAL return(1) 0", "PUBLISH c m"] {
+                let is_refused = fixture.call(client, line).starts_with("-CLUSTERDOWN");
+                assert_eq!(is_refused, shares == "yes", "{line}");
+            }
+            assert_eq!(fixture.call(client, "PING"), "+PONG\r\n");
             fixture.confirm_primary();
             assert_eq!(fixture.call(client, "SET b 3"), "+OK\r\n");
         }

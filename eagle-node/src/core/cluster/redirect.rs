@@ -25,7 +25,7 @@ use eagle_shard::{
     call::DbId,
     dash::HashedKey,
     slot::{SlotBits, SlotId},
-    spec::{CommandGroup, CommandSpec, CommandTraits},
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandSpec, CommandTraits},
 };
 use smallvec::SmallVec;
 
@@ -503,6 +503,9 @@ impl Core {
             // Before the first full sync, a replica has nothing to read.
             *reads_replicas &= !writes && self.shared.primary_link.has_data();
         }
+        let lacks_lease = !self.slot_view.as_ref()?.is_serving
+            && session.slot_check != SlotCheck::Unchecked
+            && self.lacks_user_lease(row);
         let keys: KeyList<'_> =
             if !spec.shard_channels.is_empty() && spec.group == CommandGroup::Cluster {
                 // A cluster scan may start on any node.
@@ -516,7 +519,7 @@ impl Core {
             } else if is_exec {
                 session.queued_keys()?.iter().collect()
             } else {
-                if self.is_trivially_served(spec, resolved.key) {
+                if !lacks_lease && self.is_trivially_served(spec, resolved.key) {
                     return None;
                 }
                 if waits_for_search(self, session, spec, self.slot_view.as_ref()?.refreshed_us) {
@@ -524,7 +527,10 @@ impl Core {
                 }
                 command_keys(spec, args)
             };
-        let redirect = self.redirect_for_keys(spec, &keys, session.slot_check)?;
+        let redirect = match lacks_lease && keys.is_empty() {
+            true => SlotRedirect::ClusterDown,
+            false => self.redirect_for_keys(spec, &keys, session.slot_check)?,
+        };
         if self.is_redirect_premature(&redirect, &keys) {
             return None;
         }
@@ -544,6 +550,24 @@ impl Core {
             durable_position
         });
         Some(DispatchFlow::Next)
+    }
+
+    /// Whether a command uses data or channels, and a change of the shared users no longer waits
+    /// for this primary. It is then refused even without keys, as `FLUSHALL` or `KEYS`.
+    #[cold]
+    fn lacks_user_lease(&self, row: &CommandRow) -> bool {
+        let (Some(slots), Some((view, _))) = (&self.slot_view, self.cluster()) else {
+            return false;
+        };
+        let (spec, settings, handler) = (row.spec, &self.config.cluster, self.handler_of(row));
+        let uses_data = spec.writes()
+            || spec.flags.contains(CommandFlags::READONLY) && !settings.reads_when_down
+            || matches!(handler, Some(NodeHandler::Script { .. } | NodeHandler::Transaction))
+            || spec.group == CommandGroup::PubSub && spec.channels != ChannelArgs::None;
+        uses_data
+            && settings.shares_users()
+            && slots.refreshed_us > slots.lease_until_us
+            && !view.topology.slots_of(view.me).is_empty()
     }
 
     /// Whether a command waits instead of getting this reply, because its slot is changing owners.
