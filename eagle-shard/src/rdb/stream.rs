@@ -229,19 +229,22 @@ impl StreamValue {
         emit: CommandSink<'_, E>,
     ) -> Result<(), E> {
         let text = |id: StreamId| id.write(&mut IdText::default()).to_vec();
+        let counter = |count: u64| i64::try_from(count).unwrap_or(i64::MAX).to_string();
+        if first.is_none() {
+            // This creates an empty stream.
+            emit(&[b"XADD", key, b"MAXLEN", b"0", b"0-1", b"field", b"value"])?;
+        }
+        // The count of added entries comes first, because it limits each group's `ENTRIESREAD`.
+        let added = counter(self.meta.entries_added);
+        let (last, deleted) = (text(self.meta.last_id), text(self.meta.max_deleted));
+        let deleted: [&[u8]; 2] = [b"MAXDELETEDID", &deleted];
+        emit(
+            &[&[b"XSETID", key, &last, b"ENTRIESADDED", added.as_bytes()], &deleted[..]].concat(),
+        )?;
         for group in &self.groups {
-            let read = group.entries_read.map_or_else(|| "-1".to_owned(), |read| read.to_string());
+            let read = group.entries_read.map_or_else(|| "-1".to_owned(), counter);
             let (name, last) = (&group.name[..], text(group.last_delivered));
-            emit(&[
-                b"XGROUP",
-                b"CREATE",
-                key,
-                name,
-                &last,
-                b"MKSTREAM",
-                b"ENTRIESREAD",
-                read.as_bytes(),
-            ])?;
+            emit(&[b"XGROUP", b"CREATE", key, name, &last, b"ENTRIESREAD", read.as_bytes()])?;
             for (consumer, ..) in &group.consumers {
                 emit(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer])?;
             }
@@ -261,12 +264,6 @@ impl StreamValue {
             }
             group.emit_release_commands(key, emit)?;
         }
-        let added = self.meta.entries_added.to_string();
-        let (last, deleted) = (text(self.meta.last_id), text(self.meta.max_deleted));
-        let deleted: [&[u8]; 2] = [b"MAXDELETEDID", &deleted];
-        emit(
-            &[&[b"XSETID", key, &last, b"ENTRIESADDED", added.as_bytes()], &deleted[..]].concat(),
-        )?;
         let producers = self.meta.producers;
         if (producers.duration_s, producers.ids_max) != (0, 0) {
             let [duration, names] =

@@ -199,6 +199,31 @@ fn released_entries_have_no_owner_after_a_full_sync() {
     }
 }
 
+/// Adds the entries 1 to 6 to a stream. Three of them make a full sync load it by commands.
+fn add_large_entries(server: &ServerProcess, key: &str) {
+    let mut rng = fastrand::Rng::with_seed(1);
+    for id in 1..=6 {
+        let value: String = (0..120_000).map(|_| rng.alphanumeric()).collect();
+        assert_eq!(send_command(server, &format!("XADD {key} {id} f {value}")), format!("{id}-0"));
+    }
+}
+
+#[test]
+fn the_groups_of_a_large_trimmed_stream_keep_their_lag_in_a_full_sync() {
+    // The group has read more entries than are left. The other stream has only pending entries.
+    let (primary, replica) = (eagledb(1, "none"), eagledb(2, "none"));
+    add_large_entries(&primary, "s");
+    send_command(&primary, "EVAL for\ti=1,12000\tdo\tredis.call('XADD',KEYS[1],i,1,1)end 1 empty");
+    pipeline(&primary, &["XGROUP CREATE s g 0", "XGROUP CREATE empty g 0"]);
+    pipeline(&primary, &["XREADGROUP GROUP g c STREAMS s empty > >", "XTRIM s MAXLEN 3"]);
+    assert_eq!(send_command(&primary, "XTRIM empty MAXLEN 0"), "12000");
+    replicate(&replica, &primary);
+    catch_up(&primary, &replica);
+    for line in ["XINFO GROUPS s", "XINFO GROUPS empty", "XINFO STREAM empty"] {
+        assert_eq!(send_command(&replica, line), send_command(&primary, line));
+    }
+}
+
 #[test]
 fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
     // The replica has seen no search for longer than that time. It still drops the index
