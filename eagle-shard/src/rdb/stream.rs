@@ -265,7 +265,8 @@ impl StreamValue {
             group.emit_release_commands(key, emit)?;
         }
         let producers = self.meta.producers;
-        if (producers.duration_s, producers.ids_max) != (0, 0) {
+        // The target may have other defaults, with which it would keep fewer IDs.
+        if producers != ProducerStats::default() {
             let [duration, names] =
                 [producers.duration_s(), producers.ids_max()].map(|number| number.to_string());
             let names: [&[u8]; 2] = [b"IDMP-MAXSIZE", names.as_bytes()];
@@ -273,7 +274,9 @@ impl StreamValue {
                 &[&[b"XCFGSET", key, b"IDMP-DURATION", duration.as_bytes()], &names[..]].concat(),
             )?;
         }
-        self.idempotent_ids.iter().try_for_each(|(producer, name, id)| {
+        // `XSETID` may have lowered the last ID, and `XIDMPRECORD` refuses greater ones.
+        let mut ids = self.idempotent_ids.iter().filter(|(.., id)| *id <= self.meta.last_id);
+        ids.try_for_each(|(producer, name, id)| {
             emit(&[b"XIDMPRECORD", key, producer, name, &text(*id)])
         })
     }

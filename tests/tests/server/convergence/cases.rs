@@ -225,6 +225,26 @@ fn the_groups_of_a_large_trimmed_stream_keep_their_lag_in_a_full_sync() {
 }
 
 #[test]
+fn a_large_stream_keeps_its_idempotent_ids_in_a_full_sync() {
+    // The replica's own default would keep one. An ID from before an `XSETID` does not stop it.
+    let (primary, replica) = (eagledb(1, "none"), eagledb(1, "none"));
+    assert_eq!(send_command(&replica, "CONFIG SET stream-idmp-maxsize 1"), "OK");
+    let reset = ["XADD reset IDMP p a * f v", "XTRIM reset MAXLEN 0", "XSETID reset 0"];
+    assert_eq!(pipeline(&primary, &reset), "OK");
+    add_large_entries(&primary, "reset");
+    add_large_entries(&primary, "s");
+    // IDs in the future do not expire.
+    assert_eq!(send_command(&primary, "XSETID s 99999999999999"), "OK");
+    let first = send_command(&primary, "XADD s IDMP p a * f v");
+    send_command(&primary, "XADD s IDMP p b * f v");
+    replicate(&replica, &primary);
+    catch_up(&primary, &replica);
+    assert_eq!(send_command(&replica, "REPLICAOF NO ONE"), "OK");
+    wait_until(&replica, "it takes a write", || send_command(&replica, "SET a 1") == "OK");
+    assert_eq!(send_command(&replica, "XADD s IDMP p a * f v"), first);
+}
+
+#[test]
 fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
     // The replica has seen no search for longer than that time. It still drops the index
     // eventually.
