@@ -252,15 +252,12 @@ impl StreamValue {
                 let Some((consumer, ..)) = group.consumers.get(pending.consumer as usize) else {
                     continue;
                 };
-                let may_be_deleted =
-                    first.is_none_or(|first| *id < first) || *id <= self.meta.max_deleted;
                 let (id, time) = (text(*id), pending.delivered_ms.to_string());
                 let count = pending.delivery_count.to_string();
                 let head = [b"XCLAIM", key, name, consumer, b"0", &id, b"TIME", time.as_bytes()];
-                let mut request =
-                    [&head[..], &[b"RETRYCOUNT", count.as_bytes(), b"FORCE", b"JUSTID"]].concat();
-                request.extend(may_be_deleted.then_some(&b"KEEPDELETED"[..]));
-                emit(&request)?;
+                // After an `XSETID`, the metadata does not tell which entries may be deleted.
+                let tail = [b"RETRYCOUNT", count.as_bytes(), b"FORCE", b"JUSTID", b"KEEPDELETED"];
+                emit(&[&head[..], &tail[..]].concat())?;
             }
             group.emit_release_commands(key, emit)?;
         }

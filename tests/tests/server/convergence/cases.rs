@@ -245,6 +245,17 @@ fn a_large_stream_keeps_its_idempotent_ids_in_a_full_sync() {
 }
 
 #[test]
+fn a_large_stream_keeps_pending_entries_from_before_an_xsetid() {
+    // The trimmed entry is above both the first ID and the greatest deleted one.
+    let (primary, replica) = (eagledb(1, "none"), eagledb(1, "none"));
+    pipeline(&primary, &["XADD s 9 f v", "XGROUP CREATE s g 0", "XCLAIM s g c 0 9 FORCE"]);
+    assert_eq!(pipeline(&primary, &["XTRIM s MAXLEN 0", "XSETID s 0"]), "OK");
+    add_large_entries(&primary, "s");
+    replicate(&replica, &primary);
+    assert_converges(&primary, &replica);
+}
+
+#[test]
 fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
     // The replica has seen no search for longer than that time. It still drops the index
     // eventually.
