@@ -34,3 +34,27 @@ fn a_freeze_does_not_stop_a_script_halfway() {
         assert!(fixture.call(client, &format!("{EVAL} f")).contains("non local key"));
     }
 }
+
+#[test]
+fn a_pop_that_a_busy_script_has_delayed_waits_for_its_frozen_slot() {
+    // After an ACL change the client is woken with locks. It releases them for a pause, and then
+    // finds its key busy. The target of the migration would not get its pop.
+    let mut fixture =
+        TestNode::clustered(2, &[(b"cluster-share-users", b"no"), (b"busy-reply-threshold", b"1")]);
+    let [operator, runner, blocked] = [0, 0, 1].map(|core| fixture.connect(core));
+    assert_eq!(fixture.call(blocked, "BLPOP b 0"), "");
+    assert_eq!(fixture.call(operator, "ACL SETUSER other"), "+OK\r\n");
+    fixture.call_nowait(operator, "RPUSH b x");
+    fixture.pause_for_handover(true);
+    assert_eq!(fixture.read(operator), ":1\r\n");
+    assert_eq!(fixture.send(runner, b"EVAL_RO 'while true do end' 1 b\r\n".to_vec()), "");
+    fixture.advance(2);
+    fixture.tick();
+    fixture.pause_for_handover(false);
+    assert_eq!(fixture.call(operator, "SCRIPT KILL"), "+OK\r\n");
+    fixture.freeze_slot(Some(SlotId::of(b"b")));
+    assert_eq!(fixture.read(blocked), "");
+    fixture.advance(100);
+    fixture.freeze_slot(None);
+    assert_eq!(fixture.read(blocked), "*2\r\n$1\r\nb\r\n$1\r\nx\r\n");
+}

@@ -33,7 +33,6 @@ use crate::{
         connection::Session,
         dispatch::{SCRATCH_CAPACITY_MAX, context::DispatchFlow},
         hold,
-        locks::LockedKeys,
         rpc::message::WOULD_BLOCK,
         tiering,
         transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
@@ -381,8 +380,11 @@ impl Core {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (conn, spec, command_args) = (fan_out.conn, fan_out.meta.spec, fan_out.args.as_args());
         let keys = spec.key_indices(command_args).map(|index| &command_args[index]);
-        let locks = LockedKeys::new(spec, self.group_by_shard(keys));
-        self.release_locks(&std::mem::replace(&mut state.locks, locks), conn);
+        let shards = self.group_by_shard(keys);
+        self.release_locks(&state.locks, conn);
+        // The refusal has truncated this list. The slot check and the write estimates must remain.
+        state.locks.shards = shards;
+        state.locks.restart();
         for (core, _) in &state.locks.shards {
             self.send_notice(*core, conn, RequestKind::EndWakeup, &[]);
         }
