@@ -229,6 +229,23 @@ fn a_client_pops_nothing_after_losing_key_permission() {
 }
 
 #[test]
+fn a_client_is_not_idle_between_its_pop_and_its_reply() {
+    // It was blocked for longer than `timeout`. Then its reply waits for the replicas.
+    let mut fixture = TestNode::clustered(1, &[(b"timeout", b"1")]);
+    fixture.wait_for_replicas();
+    let client = connect_blocked(&mut fixture, 0, "BLPOP b 0");
+    fixture.advance(2000);
+    let producer = fixture.connect(0);
+    fixture.call(producer, "RPUSH b x");
+    (0..10).for_each(|_| fixture.tick());
+    fixture.advance(2000);
+    (0..10).for_each(|_| fixture.tick());
+    fixture.catch_up_replicas();
+    assert_eq!(fixture.read(client), pop_reply("b", "x"));
+    assert_eq!(fixture.read(producer), ":1\r\n");
+}
+
+#[test]
 fn the_end_of_input_drops_a_pipeline_only_if_its_command_blocks() {
     // The input ends while the pop is on its way to the shard of its key.
     for (core, key, count) in [(0, "a", 2), (1, "a", 2), (0, "c", 1), (1, "c", 1)] {

@@ -177,6 +177,7 @@ impl Core {
         let slots = self.sessions.all.connection_slots().len();
         let ticks = if self.idle.skips_ticks() { 1 } else { SWEEP_TICKS };
         let sessions_to_scan = if self.is_cron_paused { 0 } else { slots.div_ceil(ticks) };
+        let watermarks = self.engine.gate.watermarks();
         for _ in 0..sessions_to_scan {
             self.sessions.sweep_cursor = (self.sessions.sweep_cursor + 1) % slots;
             if self.sessions.sweep_cursor == 0 {
@@ -194,7 +195,7 @@ impl Core {
             {
                 self.engine.replication.add(StreamEvent::ReplicaAlive(session.id));
             }
-            if self.sessions.idle_tracker.check_idle(session, &self.config, now)
+            if self.sessions.idle_tracker.check_idle(session, &self.config, watermarks, now)
                 || exceeded_limit(session, &self.config, now).is_some()
                 || client_limit::is_login_overdue(session, now)
                 || has_lost_forwarder(session, self.slot_view.as_deref(), &self.config, now)

@@ -4,6 +4,7 @@
 use super::{Session, StopReason};
 use crate::{
     config::Config,
+    engine::durability::commit_gate::DurableWatermarks,
     origin::{self, TurnTime},
 };
 
@@ -23,13 +24,26 @@ impl IdleTracker {
     ///
     /// Clients that wait for a reply, replicas, subscribers and `MONITOR` clients are never idle.
     /// As in Redis, a client that does not read its replies is idle.
-    pub(crate) fn check_idle(&mut self, session: &Session, config: &Config, now: TurnTime) -> bool {
+    pub(crate) fn check_idle(
+        &mut self,
+        session: &mut Session,
+        config: &Config,
+        watermarks: DurableWatermarks,
+        now: TurnTime,
+    ) -> bool {
         let idle_s = now.mono_us.saturating_sub(session.activity.active_us) / 1_000_000;
-        let waits = session.replies.has_pending() || session.stop_reason != StopReason::None;
+        let waits = session.replies.has_pending()
+            || session.stop_reason != StopReason::None
+            || session.lists.is_backlogged
+            || session.is_in_transaction()
+            || session.replies.awaits_durability(watermarks);
+        // If a long wait has just ended, its reply has yet to be sent, which resets the idle time.
+        let was_waiting = std::mem::replace(&mut session.activity.was_waiting, waits);
         // A client that redirects invalidations stays: their receiver would not learn of their end.
         let is_idle = config.timeout > 0
             && idle_s > u64::from(config.timeout)
             && !waits
+            && !was_waiting
             && !session.is_monitor()
             && !session.is_subscriber()
             && session.tracking.as_ref().is_none_or(|tracking| tracking.redirect.is_none())

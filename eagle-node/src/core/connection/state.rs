@@ -84,6 +84,8 @@ pub struct SessionActivity {
     pub created_us: u64,
     /// When it last sent or received bytes, in monotonic microseconds.
     pub active_us: u64,
+    /// The last check of the idle timeout found it waiting for the server.
+    pub was_waiting: bool,
     /// The commands that earlier turns have executed since its last input.
     pub commands_since_input: usize,
     /// Its last command.
