@@ -654,9 +654,9 @@ impl Core {
             let Some(mut session) = self.sessions.take(conn) else { continue };
             if session.script.as_ref().is_some_and(|script| script.needs_restart) {
                 self.restart_script(&mut session, now);
-            } else if let Some(script) = &mut session.script {
-                if self.engine.draining && !script.has_written {
-                    script.stop_error = Some("ERR the server is shutting down");
+            } else if session.script.is_some() {
+                if self.engine.draining {
+                    session.stop_script_without_writes("ERR the server is shutting down");
                 }
                 self.resume_script(&mut session, true, now);
                 self.commit_if_complete(&mut session, now);

@@ -1,5 +1,6 @@
 //! What the seeded test does not draw: time that passes, indexes, and a caching client's writes.
 
+use eagle_node::core::event::CoreEvent;
 use eagle_shard::call::UnixMs;
 use eagle_tests::sim::ExecutionPath;
 
@@ -170,6 +171,16 @@ fn a_transaction_whose_user_is_deleted_during_its_lock_wait_unlocks_its_keys() {
         replies(node, script, 1);
         node.await_idle();
         node.command("DEL k");
+    });
+}
+
+#[test]
+fn a_shutdown_does_not_stop_a_script_within_a_transaction() {
+    // The script has not written, but its transaction has.
+    on_each_node(|node| {
+        let client = start(node, "MULTI;INCR k;EVAL 'GET',KEYS[1] 1 k;EXEC");
+        node.sim.broadcast(|| CoreEvent::Drain);
+        assert_eq!(replies(node, client, 4), "OK QUEUED QUEUED [1 [1 1]]");
     });
 }
 
