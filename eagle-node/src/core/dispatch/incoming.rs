@@ -226,9 +226,9 @@ impl Core {
             }
             (None, _) => session.input.restore_buffer(bytes, progress.consumed),
             (Some(args_in_input), _) => {
-                let rest =
+                let (rest, offset) =
                     self.ongoing.fan_outs.transfer_input(args_in_input, bytes, progress.consumed);
-                session.input.restore_buffer(rest, 0);
+                session.input.restore_buffer(rest, offset);
             }
         }
         session.input.set_needed(progress.bytes_needed);

@@ -24,7 +24,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use eagle_resp::{ArgRange, OwnedArgs, ReplyPiece};
+use eagle_resp::{ArgRange, Args, OwnedArgs, ReplyPiece};
 use eagle_shard::memory::reservation::MemoryReservation;
 
 use self::sliced::SlicedWork;
@@ -167,6 +167,22 @@ pub(crate) struct OffloadArgsInInput {
     ranges: Vec<ArgRange>,
 }
 
+/// Separates arguments from the remaining input. They only take a buffer that is mostly theirs: the
+/// client budget would not count the rest, and a long pipeline would be copied for each command.
+fn split_input(
+    input: Vec<u8>,
+    ranges: Vec<ArgRange>,
+    consumed: usize,
+) -> (OwnedArgs, (Vec<u8>, usize)) {
+    let request_len = (ranges[0].start..ranges[ranges.len() - 1].end).len();
+    if 2 * request_len < input.len() {
+        let args = OwnedArgs::from(Args::new(&input, &ranges));
+        return (args, (input, consumed));
+    }
+    let rest = input[consumed..].to_vec();
+    (OwnedArgs::from_parts(input, ranges), (rest, 0))
+}
+
 impl FanOutTable {
     fn take_offload(&mut self, index: u32) -> OffloadState {
         let kind = &mut self[index as usize].kind;
@@ -176,17 +192,16 @@ impl FanOutTable {
         }
     }
 
-    /// Gives an offloaded command the input buffer that holds its arguments. Returns the remaining
-    /// input.
+    /// Gives an offloaded command the input buffer that holds its arguments. Returns the session's
+    /// buffer, and the offset of the remaining input in it.
     #[cold]
     pub(crate) fn transfer_input(
         &mut self,
         args_in_input: OffloadArgsInInput,
         input: Vec<u8>,
         consumed: usize,
-    ) -> Vec<u8> {
-        let rest = input[consumed..].to_vec();
-        let args = OwnedArgs::from_parts(input, args_in_input.ranges);
+    ) -> (Vec<u8>, usize) {
+        let (args, rest) = split_input(input, args_in_input.ranges, consumed);
         queued(&mut self[args_in_input.fan_out as usize]).1.command.request.args = args;
         rest
     }
@@ -472,6 +487,22 @@ impl Core {
             self.engine.locks.unlock(&request.keys);
             self.engine.locks.unblock_client((request.from, request.request.conn));
             self.serve_after_unlock(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_do_not_retain_a_long_pipeline() {
+        // Such input accumulates while a client is blocked.
+        for (rest_len, retained) in [(1, 5), (100, 4)] {
+            let input = [b"PING".to_vec(), vec![0; rest_len]].concat();
+            let (args, (rest, offset)) = split_input(input, vec![ArgRange { start: 0, end: 4 }], 4);
+            assert_eq!(&args.as_args()[0], b"PING");
+            assert_eq!((args.into_bytes().len(), rest.len() - offset), (retained, rest_len));
         }
     }
 }
