@@ -118,9 +118,10 @@ impl InputBuffer {
     /// Adds received bytes.
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
         self.reserve_for_request();
-        if self.consumed > 0 && self.consumed >= self.bytes.len() / 2 {
-            self.bytes.drain(..self.consumed);
-            self.consumed = 0;
+        // The decoder's 32-bit offsets include the executed bytes, which the input limit does not.
+        let is_too_long = u32::try_from(self.bytes.len() + bytes.len()).is_err();
+        if self.consumed > 0 && (self.consumed >= self.bytes.len() / 2 || is_too_long) {
+            self.compact();
         }
         self.bytes.extend_from_slice(bytes);
         self.bytes_needed = self.bytes_needed.saturating_sub(bytes.len());
