@@ -206,6 +206,11 @@ impl LogCompactor {
         self.is_compacting() || !self.abandoned_walks.is_empty()
     }
 
+    /// Whether the walk over the extent with this sequence has stopped halfway.
+    pub(crate) fn is_abandoned(&self, sequence: u64) -> bool {
+        self.abandoned_walks.iter().any(|(walk, _)| walk.sequence() == sequence)
+    }
+
     /// Gives up the walk. If it has processed a record, it resumes once its extent is readable.
     pub(crate) fn abandon_walk(&mut self) {
         self.abandoned_walks.extend(self.walk.take().zip(self.last_processed.take()));
@@ -613,11 +618,11 @@ impl Shard {
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
         let (new, walks) = (self.log.start_walk(extent), &mut self.compactor.abandoned_walks);
         let at = walks.iter().position(|(walk, _)| walk.sequence() == new.sequence());
-        let (resumed, last_processed) = at.map(|at| walks.swap_remove(at)).unzip();
-        self.compactor.last_processed = last_processed;
+        // A resumed walk counts the versions from the start, because the gaps may have changed.
+        self.compactor.last_processed = at.map(|at| walks.swap_remove(at).1);
         self.compactor.is_overdue = false;
         self.compactor.tombstone_bounds = self.log.tombstone_bounds(extent);
-        *self.compactor.walk.insert(resumed.unwrap_or(new))
+        *self.compactor.walk.insert(new)
     }
 
     fn end_walk(&mut self, mut walk: ExtentWalk) {
@@ -635,6 +640,9 @@ impl Shard {
         let (mut dead, mut moved) = (0, false);
         for candidate in &batch.candidates {
             dead += candidate.dead_before;
+            if Some(candidate.offset) <= self.compactor.last_processed {
+                continue;
+            }
             match self.move_if_alive(candidate) {
                 Ok(true) => {
                     moved = true;

@@ -245,9 +245,12 @@ impl Log {
     /// Lets compaction take a scanned extent, into whose gaps nothing refers. If a tombstone is
     /// lost, that has to wait until no record can depend on it: a replay would bring back a deleted
     /// key, and find no damage. Returns the extent to compact next for this.
-    pub fn release_damaged_extent(&mut self, id: ExtentId) -> Option<ExtentId> {
+    ///
+    /// If a part of it `was_walked`, any gap may hide a tombstone: the scan has also counted those
+    /// that are no longer live.
+    pub fn release_damaged_extent(&mut self, id: ExtentId, was_walked: bool) -> Option<ExtentId> {
         let version = self.extents.get(id).tombstone_version_max;
-        if self.damage_of(id, |damage| damage.has_lost_tombstones)?
+        if self.damage_of(id, |it| it.has_lost_tombstones || was_walked && !it.gaps.is_empty())?
             && version >= self.tombstone_floor(id)
         {
             let older = self.extents.iter().filter(|(_, it)| it.first_death_version <= version);

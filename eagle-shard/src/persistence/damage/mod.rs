@@ -406,10 +406,12 @@ impl Shard {
         if self.damage.unreferenced_extents.is_empty() || self.is_compaction_paused() {
             return false;
         }
-        // An abandoned walk must not resume past a gap that it has not counted.
-        if !self.compactor.has_partial_walk() {
-            let mut extents = self.damage.unreferenced_extents.iter();
-            if let Some(victim) = extents.find_map(|id| self.log.release_damaged_extent(*id)) {
+        if !self.compactor.is_compacting() {
+            let victim = self.damage.unreferenced_extents.iter().find_map(|id| {
+                let was_walked = self.compactor.is_abandoned(self.log.extent(*id).sequence());
+                self.log.release_damaged_extent(*id, was_walked)
+            });
+            if let Some(victim) = victim {
                 self.start_walk(victim);
             }
         }

@@ -164,7 +164,7 @@ impl Host {
     }
 
     /// Runs background work until it has nothing to do about damage.
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         for _ in 0..50_000 {
             self.turn();
             self.sync();

@@ -225,6 +225,20 @@ impl Fixture {
         }
     }
 
+    /// Asserts that checkpoints resume once reads no longer fail.
+    fn end_failures(&mut self) {
+        self.host.failure_percent = 0;
+        for _ in 0..3000 {
+            if self.host.shard.can_checkpoint() {
+                return;
+            }
+            self.step(200);
+            self.advance_checkpoint();
+            self.commit(true, false);
+        }
+        panic!("a walk never ends");
+    }
+
     /// Asserts that background work alone removes all that has expired, and frees its space.
     fn expire_all(&mut self) {
         self.model.now = UnixMs(self.host.now.0 + 30_000);
@@ -273,6 +287,9 @@ fn failed_reads_of_background_work_lose_nothing() {
         let mut fixture = Fixture::new(seed);
         (fixture.has_failures, fixture.host.failure_percent) = (true, 5);
         fixture.run(200);
+        if seed.is_multiple_of(2) {
+            fixture.end_failures();
+        }
         fixture.compare();
         fixture.crash();
     }
