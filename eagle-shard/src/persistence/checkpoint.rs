@@ -370,6 +370,9 @@ impl CheckpointIndex {
             let order = images.order;
             loaded.ordered_indexes.push((parse_id(id)?, order, images.into_entries()?));
         }
+        // Their order affects background work, and a random test must repeat with its seed.
+        loaded.collections.sort_unstable_by_key(|(id, _)| id.raw());
+        loaded.ordered_indexes.sort_unstable_by_key(|(id, ..)| id.raw());
         let is_complete =
             loaded.databases.iter().all(|database| database.key_index.len() == database.len);
         is_complete.then_some((log, loaded))

@@ -24,7 +24,7 @@ mod orphans;
 mod read_ahead;
 mod stamps;
 
-use std::{collections::HashMap, io};
+use std::{collections::BTreeMap, io};
 
 use eagle_pmem::{
     CollectionId, Log, LogConfig, LogState, MappedCheckpoint, PoolError, PoolFile, PoolOffset,
@@ -76,7 +76,7 @@ pub struct LoadProgress {
 pub(crate) struct LogReplay {
     pub(crate) scan: RecoveryScan,
     /// The last flush of each database, by its stored number: the record and its version.
-    last_flushes: HashMap<u16, (PoolOffset, u64)>,
+    last_flushes: BTreeMap<u16, (PoolOffset, u64)>,
     /// The last swap of databases: its record and version.
     last_swap: Option<(PoolOffset, u64)>,
     tombstones: Vec<TombstoneEntry>,
@@ -85,7 +85,7 @@ pub(crate) struct LogReplay {
     /// What has changed since the checkpoint; `None` without one.
     changes: Option<ValueChanges>,
     /// The values whose changes needed a damaged record, with that record.
-    damaged_values: HashMap<CollectionId, PoolOffset>,
+    damaged_values: BTreeMap<CollectionId, PoolOffset>,
     /// Whether the head record of a collection or a string was found.
     has_heads: bool,
     /// The highest format version that a record needs.
@@ -256,7 +256,7 @@ impl Shard {
             tombstones,
             shared_tombstones,
             changes,
-            damaged_values: HashMap::new(),
+            damaged_values: BTreeMap::new(),
             has_heads: false,
             format_version: 0,
             accept_damage,

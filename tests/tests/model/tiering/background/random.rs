@@ -294,3 +294,17 @@ fn failed_reads_of_background_work_lose_nothing() {
         fixture.crash();
     }
 }
+
+#[test]
+fn a_seed_repeats_its_run_across_restarts() {
+    // Each hash table of the standard library has its own order, on which no work may depend.
+    for seed in seeds(9..11) {
+        let [first, second] = [seed; 2].map(|seed| {
+            let mut fixture = Fixture::new(seed);
+            (fixture.has_failures, fixture.host.failure_percent) = (true, 5);
+            fixture.run(200);
+            (fixture.host.rng.get_seed(), fixture.loads, fixture.moved)
+        });
+        assert_eq!(first, second);
+    }
+}
