@@ -18,7 +18,7 @@ mod incoming;
 pub(crate) mod internal;
 mod node_command;
 pub(crate) mod paths;
-mod route;
+pub(crate) mod route;
 pub(crate) mod streamed_value;
 mod timing;
 
@@ -595,6 +595,7 @@ impl Core {
             },
             durability: self.engine.durability_level(session.options.durability),
             slot_check: session.slot_check,
+            has_unchecked_keys: session.script.as_ref().is_some_and(|it| it.has_unchecked_keys),
             acl_version: self.config_version,
             ..RequestMeta::plain(row.spec, session.db, session.protocol)
         }

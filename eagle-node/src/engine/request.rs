@@ -161,6 +161,9 @@ pub struct RequestMeta {
     pub durability: DurabilityLevel,
     /// Whether the core that owns the keys checks that the node serves their slot.
     pub slot_check: SlotCheck,
+    /// It is a script's call with undeclared keys of a slot that migrates key by key. Their core
+    /// checks that they are on this node.
+    pub has_unchecked_keys: bool,
     /// The configuration version under which its permissions were checked.
     pub acl_version: u64,
     /// For a lock request: an estimate of what the command will write on that shard.
@@ -203,6 +206,7 @@ impl RequestMeta {
             tracks_reads: false,
             durability: DurabilityLevel::Written,
             slot_check: SlotCheck::Unchecked,
+            has_unchecked_keys: false,
             acl_version: 0,
             write_estimate: WriteSize::default(),
         }

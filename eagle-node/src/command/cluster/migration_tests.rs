@@ -1,9 +1,12 @@
-//! Tests of work that is in progress during an atomic slot migration.
+//! Tests of work that is in progress during a slot migration.
 
 use eagle_shard::slot::SlotId;
 
 use super::super::test_node::TestNode;
-use crate::config::Config;
+use crate::{
+    config::Config,
+    topology::{NodeId, SlotNumber, TopologyEntry},
+};
 
 #[test]
 fn an_index_build_includes_incoming_keys() {
@@ -57,4 +60,25 @@ fn a_pop_that_a_busy_script_has_delayed_waits_for_its_frozen_slot() {
     fixture.advance(100);
     fixture.freeze_slot(None);
     assert_eq!(fixture.read(blocked), "*2\r\n$1\r\nb\r\n$1\r\nx\r\n");
+}
+
+#[test]
+fn a_script_uses_only_keys_that_have_not_migrated() {
+    // Undeclared keys are checked on each core, also if an argument names them.
+    let mut fixture = TestNode::clustered(3, &[]);
+    let clients = [0, 1, 2].map(|core| fixture.connect(core));
+    assert_eq!(fixture.call(clients[0], "MSET b 1 {b}1 1"), "+OK\r\n");
+    let [from, to] = [1, 2].map(|byte| NodeId::new([byte; 20]));
+    let entry = TopologyEntry::SlotMigrating { slot: SlotNumber(SlotId::of(b"b")), from, to };
+    fixture.apply_entry(entry).expect("this node owns the slot");
+    fixture.tick();
+    for client in clients {
+        for (key, prefix) in [("ARGV[1]", "{b}"), ("'{b}'..ARGV[1]", "")] {
+            let eval = format!("EVAL return(redis.call('set',{key},2)) 1 b {prefix}");
+            assert_eq!(fixture.call(client, &format!("{eval}1")), "+OK\r\n");
+            assert!(fixture.call(client, &format!("{eval}2")).contains("non local key"));
+        }
+    }
+    assert_eq!(fixture.call(clients[0], "DBSIZE"), ":2\r\n");
+    assert_eq!(fixture.requests_in_flight(), 0);
 }

@@ -143,6 +143,7 @@ fn a_replica_serves_reads_after_readonly() {
                 ("SSUBSCRIBE foo", MOVED),
                 ("EVAL return(redis.call('get',KEYS[1])) 1 foo", "$-1"),
                 ("EVAL_RO return(redis.call('get',KEYS[1])) 1 foo", "$-1"),
+                ("EVAL_RO return(redis.call('get','{foo}1')) 1 foo", "$-1"),
                 ("MULTI", "+OK"),
                 ("GET foo", "+QUEUED"),
                 ("EXEC", "*1\r\n$-1"),

@@ -12,14 +12,14 @@
 
 use std::sync::Arc;
 
-use eagle_resp::{OwnedArgs, Reply};
+use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     command::DEL,
     slot::SlotId,
     spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits},
 };
 
-use super::redirect::SlotRedirect;
+use super::redirect::{SlotRedirect, command_keys};
 use crate::{
     core::{
         Core,
@@ -35,6 +35,10 @@ use crate::{
     origin::TurnTime,
     shared::SharedState,
 };
+
+/// The error for a script's call whose keys are on another node.
+pub(crate) const NON_LOCAL_KEY: &str =
+    "ERR Script attempted to access a non local key in a cluster node";
 
 impl Core {
     /// Deletes the migrated keys when the `MIGRATE` job ends. This is part of the client's
@@ -142,6 +146,15 @@ impl Core {
             return false;
         };
         !self.shared.cluster.migrations.key_migrations.accepts(view, token)
+    }
+}
+
+/// On the core of a script call's keys: whether an undeclared one may be on another node.
+#[inline]
+pub(crate) fn uses_migrated_key(core: &Core, meta: &RequestMeta, args: Args<'_>) -> bool {
+    meta.has_unchecked_keys && {
+        let keys = command_keys(meta.spec, args);
+        core.redirect_for_keys(meta.spec, &keys, meta.slot_check).is_some()
     }
 }
 

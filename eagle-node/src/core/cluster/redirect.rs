@@ -40,7 +40,10 @@ use crate::{
         Core,
         blocked::pause_state::PausePurpose,
         call::NodeHandler,
-        cluster::key_migration::{admit_to_import, waits_for_search, writes_interrupted_slot},
+        cluster::key_migration::{
+            NON_LOCAL_KEY, admit_to_import, uses_migrated_key, waits_for_search,
+            writes_interrupted_slot,
+        },
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::stats::ClusterAvailability,
@@ -684,13 +687,6 @@ impl Core {
         }
     }
 
-    /// Whether this core knows which keys of a slot are present: the slot is not migrating, or this
-    /// core owns it.
-    pub(crate) fn knows_slot_keys(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
-        let serves = self.slot_view.as_ref().is_none_or(|slots| slots.serves_slot(slot));
-        serves || slot_check == SlotCheck::Unchecked || self.core_of_slot(slot) == self.id
-    }
-
     /// The slot check for a request that came from another core or has waited. Responds with a
     /// redirect and returns true if this node no longer serves the keys.
     pub(crate) fn redirect_peer_request(
@@ -699,6 +695,10 @@ impl Core {
         request: &PeerRequest,
         args: Args<'_>,
     ) -> bool {
+        if uses_migrated_key(self, &request.meta, args) {
+            self.refuse_request(from, request, args, (None, NON_LOCAL_KEY), None);
+            return true;
+        }
         let spec = request.meta.spec;
         let is_checked =
             request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;

@@ -6,6 +6,7 @@
 //! the other cores that it needs and calls their shards itself, instead of locking keys by
 //! messages. *Credit* limits the requests in flight to another core.
 
+use eagle_resp::Args;
 use eagle_shard::{
     command::stream::wait,
     spec::{CommandRoute, CommandSpec, MultiKeyPlan, ReplyMerge},
@@ -15,6 +16,7 @@ use super::context::DispatchFlow;
 use crate::{
     core::{
         Core,
+        cluster::key_migration::{NON_LOCAL_KEY, uses_migrated_key},
         connection::{Session, StopReason, random_fields},
         dispatch::checks::error_line,
         hold,
@@ -49,15 +51,13 @@ fn reads_in_rounds(core: &Core, spec: &CommandSpec) -> bool {
 
 /// Whether a command whose keys are on one shard is certain to be one request to that shard.
 #[inline]
-fn is_one_step(context: &RequestContext<'_>) -> bool {
-    match context.meta.spec.route {
+pub(crate) fn is_one_step(spec: &CommandSpec, args: Args<'_>) -> bool {
+    match spec.route {
         CommandRoute::Keys(MultiKeyPlan::Copy) => false,
         CommandRoute::Keys(MultiKeyPlan::RandomFields) => {
-            random_fields::sliced_count(context.args).is_none()
+            random_fields::sliced_count(args).is_none()
         }
-        CommandRoute::Keys(MultiKeyPlan::Fetch) => {
-            context.meta.spec.key_pattern_option(context.args).is_none()
-        }
+        CommandRoute::Keys(MultiKeyPlan::Fetch) => spec.key_pattern_option(args).is_none(),
         _ => true,
     }
 }
@@ -112,7 +112,8 @@ impl Core {
         };
         let linked_plan = linked::plan(self, session, context, has_single_owner);
         let has_single_owner = has_single_owner && linked_plan.is_none();
-        let shard = (has_single_owner && !waits && is_one_step(context)).then_some(owner);
+        let shard = (has_single_owner && !waits && is_one_step(context.meta.spec, context.args))
+            .then_some(owner);
         // The commands of a sharded batch are one transaction.
         if order::applies(self, session)
             && self.ongoing.sharded_batch.is_none()
@@ -264,6 +265,9 @@ impl Core {
             && let Some(flow) = parked::park_local(self, session, context)
         {
             return flow;
+        }
+        if uses_migrated_key(self, &context.meta, context.args) {
+            return session.reply_error(NON_LOCAL_KEY);
         }
         if !self.engine.locks.is_empty() && !session.keys_are_locked() {
             let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));

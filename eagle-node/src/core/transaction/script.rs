@@ -138,6 +138,8 @@ pub struct ScriptRun {
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
     allows_cross_slot: bool,
+    /// The core that runs its current call has yet to check that the keys have not migrated.
+    pub(crate) has_unchecked_keys: bool,
     /// How far the log must be durable before its reply is sent, inherited from the replies to its
     /// calls.
     durable_position: Option<DurablePosition>,
@@ -486,6 +488,7 @@ impl Core {
             refusal,
             slot: script_args.get(0).filter(|_| key_count > 0).map(SlotId::of),
             allows_cross_slot: declared_flags.is_none_or(ScriptFlags::allows_cross_slot),
+            has_unchecked_keys: false,
             durable_position: None,
             pending_call: None,
             timer: None,

@@ -5,16 +5,22 @@ use eagle_shard::{
     memory::admission::WriteRefusal,
     search::IndexCatalog,
     slot::SlotId,
-    spec::{ChannelArgs, CommandFlags, CommandSpec},
+    spec::{ChannelArgs, CommandFlags, CommandRunner, CommandSpec},
 };
 
 use crate::{
     core::{
         Core,
         blocked::pause_state::may_replicate,
-        cluster::redirect::{self, SlotRedirect},
+        cluster::{
+            key_migration::NON_LOCAL_KEY,
+            redirect::{self, SlotRedirect},
+        },
         connection::Session,
-        dispatch::context::{DecodedRequest, DispatchFlow},
+        dispatch::{
+            context::{DecodedRequest, DispatchFlow},
+            route::is_one_step,
+        },
         metrics::{errors::ReplyOrigin, timing::CommandCost},
         rpc::merge::encode_error,
         transaction::{
@@ -156,15 +162,19 @@ impl Core {
             "ERR Script attempted to access keys that do not hash to the same slot";
         let slot_check = session.slot_check;
         let script = session.script.as_mut()?;
+        script.has_unchecked_keys = false;
         let keys = redirect::command_keys(spec, args);
         let slot = SlotId::of(keys.first()?);
         let command = script.command.as_args();
-        let first_declared =
-            script.row.spec.key_indices(command).next().and_then(|at| command.get(at));
-        // The other arguments may name keys of any slot.
+        let declared = || script.row.spec.key_indices(command).filter_map(|at| command.get(at));
+        let first_declared = declared().next();
+        let is_migrating =
+            self.cluster().is_some_and(|(view, _)| view.topology.key_migration(slot).is_some());
+        // The other arguments may name keys of any slot, or keys that `MIGRATE` has moved.
+        let checked_args = if is_migrating { declared().count() } else { usize::MAX };
         let is_checked = |key: &&[u8]| {
             first_declared.map(SlotId::of) == Some(SlotId::of(key))
-                && command.iter().skip(3).any(|known| known == *key)
+                && command.iter().skip(3).take(checked_args).any(|known| known == *key)
         };
         if !keys.iter().all(is_checked) {
             // A migration waits for the locks that were requested before it froze its slots. That
@@ -172,8 +182,19 @@ impl Core {
             let is_too_late = script.started_during_freeze
                 && first_declared.map(SlotId::of) != Some(slot)
                 && self.is_slot_frozen(slot);
-            match self.redirect_for_keys(spec, &keys, slot_check) {
-                None if self.knows_slot_keys(slot, slot_check) && !is_too_late => {}
+            // Only the slot's core knows its keys, once it has fetched their records.
+            script.has_unchecked_keys = is_migrating
+                && matches!(spec.run, CommandRunner::Shard(_))
+                && is_one_step(spec, args)
+                && keys.iter().all(|key| SlotId::of(key) == slot);
+            let redirect = match script.has_unchecked_keys {
+                true => self.redirect_for_slot(spec, slot, std::iter::empty(), slot_check),
+                false => self.redirect_for_keys(spec, &keys, slot_check),
+            };
+            let can_check =
+                !is_migrating || script.has_unchecked_keys || self.core_of_slot(slot) == self.id;
+            match redirect {
+                None if can_check && !is_too_late => {}
                 // If this primary's lease (its right to serve) expires in the middle of a script,
                 // that must not leave it half done.
                 Some(SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
@@ -192,11 +213,7 @@ impl Core {
                     );
                 }
                 Some(SlotRedirect::CrossSlot) => return Some(CROSS_SLOT),
-                _ => {
-                    return Some(
-                        "ERR Script attempted to access a non local key in a cluster node",
-                    );
-                }
+                _ => return Some(NON_LOCAL_KEY),
             }
         }
         let is_other = *script.slot.get_or_insert(slot) != slot;
