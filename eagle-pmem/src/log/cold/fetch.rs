@@ -58,6 +58,28 @@ impl FetchScope {
     fn last_missing(&self) -> Option<PoolOffset> {
         self.missing_prefixes.last().or(self.missing.last()).copied()
     }
+
+    /// Leaves missing records to later rounds, so that the rest takes at most `bytes_max`. Returns
+    /// its size, or `None` without a change if no missing record fits.
+    fn limit_round(&mut self, bytes_max: u64) -> Option<u64> {
+        self.missing.sort_unstable();
+        let (missing, mut records): (Vec<(PoolOffset, u64)>, Vec<_>) =
+            self.records.iter().copied().partition(|it| self.missing.binary_search(&it.0).is_ok());
+        let mut total: u64 = records.iter().map(|(_, bytes)| bytes).sum();
+        let mut selected = Vec::new();
+        for (offset, bytes) in missing {
+            if total + bytes <= bytes_max {
+                total += bytes;
+                records.push((offset, bytes));
+                selected.push(offset);
+            }
+        }
+        if selected.is_empty() {
+            return None;
+        }
+        (self.records, self.missing) = (records, selected);
+        Some(total)
+    }
 }
 
 impl Default for FetchScope {
@@ -268,10 +290,15 @@ impl Log {
         }
         scope.records.sort_unstable();
         scope.records.dedup();
-        let bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
+        let mut bytes: u64 = scope.records.iter().map(|(_, bytes)| bytes).sum();
         let pinned_by_others = scope.pinned_bytes - previous_bytes;
         let bytes_max = scope.bytes_max.saturating_mul(scope.mandatory_factor.unwrap_or(1));
         let excess_max = u64::from(scope.allows_excess) * scope.bytes_max.max(EXCESS_BYTES_MIN);
+        if bytes > SMALL_FETCH_BYTES.max(bytes_max) && !scope.allows_excess {
+            // The estimate is far too high for small records among large ones, so it alone refuses
+            // nothing. Half of the limit stays for other commands.
+            bytes = scope.limit_round(bytes_max / 2).unwrap_or(bytes);
+        }
         if bytes > SMALL_FETCH_BYTES.max(bytes_max).saturating_add(excess_max) {
             if scope.mandatory_factor.is_none() && !scope.allows_excess {
                 return FetchOutcome::TooLarge;

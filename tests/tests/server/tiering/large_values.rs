@@ -98,3 +98,17 @@ fn a_watch_aborts_a_transaction_whose_keys_exceed_the_fetch_limit() {
     call_all(&mut server.conn, (0..400).map(|n| format!("STRLEN {{a}}{n}")));
     assert_eq!(server.call("EXEC"), RespValue::Null);
 }
+
+#[test]
+fn small_records_among_large_ones_do_not_exceed_the_fetch_limit() {
+    // By the mean size of the records around them, these 400 bytes are twice the limit.
+    let mut server = TieredServer::start("--shards 4 --maxmemory 16mb");
+    let value = "v".repeat(40_000);
+    write_all(&mut server.conn, (0..400).map(|n| format!("MSET {{a}}{n} 1 {{a}}:{n} {value}")));
+    server.call("WAITAOF 1 0 0");
+    server.expect_ok("DEBUG COLD ALL");
+    let keys: String = (0..400).map(|n| format!(" {{a}}{n}")).collect();
+    let values = (0..400).map(|_| RespValue::Bulk("1".into())).collect();
+    assert_eq!(server.call(&format!("MGET{keys}")), RespValue::Array(values));
+    assert_no_stalls(&mut server.conn);
+}
