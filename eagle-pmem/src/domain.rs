@@ -165,11 +165,23 @@ pub(crate) fn detect_dax(file: &File) -> io::Result<DaxMode> {
     Ok(DaxMode { write_back: WriteBack::best_for_cpu().ok_or_else(unsupported)?, protection })
 }
 
+/// The same for a file that need not have DAX.
+///
+/// # Errors
+/// If the kernel lacks the resources for a mapping, which says nothing about the file. File systems
+/// and sandboxes reject `MAP_SYNC` with various other errors.
+pub(crate) fn detect_optional_dax(file: &File) -> io::Result<Option<DaxMode>> {
+    match detect_dax(file).map_err(|error| (error.raw_os_error(), error)) {
+        Err((Some(libc::ENOMEM | libc::EAGAIN | libc::ENFILE), error)) => Err(error),
+        detected => Ok(detected.ok()),
+    }
+}
+
 /// Determines how a pool in this directory would be persisted with DAX. `None` if it would be an
 /// ordinary file.
 ///
 /// # Errors
-/// If no file can be created there.
+/// If no file can be created and probed there.
 pub fn probe_dax(dir: &Path) -> io::Result<Option<DaxMode>> {
     let unnamed = OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).open(dir);
     let file = match unnamed.map_err(|error| (error.raw_os_error(), error)) {
@@ -181,7 +193,7 @@ pub fn probe_dax(dir: &Path) -> io::Result<Option<DaxMode>> {
         Err((_, error)) => return Err(error),
     };
     file.set_len(crate::layout::PAGE_BYTES)?;
-    Ok(detect_dax(&file).ok())
+    detect_optional_dax(&file)
 }
 
 /// Creates a file in this directory and unlinks it.

@@ -5,7 +5,10 @@
 //! (thread), round-robin if there are several, and round-robin over all directories if there is
 //! none. A pool is found in any of the directories, so `pool-dirs` may be reordered or extended.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use eagle_pmem::DaxMode;
 
@@ -70,11 +73,11 @@ pub(crate) fn choose(
 }
 
 /// How pools in a directory use persistent memory in this mode. `None` if they do not.
-pub(crate) fn dax_mode(mode: PoolMode, dir: &Path) -> Option<DaxMode> {
+pub(crate) fn dax_mode(mode: PoolMode, dir: &Path) -> io::Result<Option<DaxMode>> {
     match mode {
-        PoolMode::None | PoolMode::File => None,
-        PoolMode::Auto | PoolMode::Dax => file_ops::retry(|| eagle_pmem::probe_dax(dir)).ok()?,
-        PoolMode::DaxEmulated => Some(DaxMode::emulated()),
+        PoolMode::None | PoolMode::File => Ok(None),
+        PoolMode::Auto | PoolMode::Dax => file_ops::retry(|| eagle_pmem::probe_dax(dir)),
+        PoolMode::DaxEmulated => Ok(Some(DaxMode::emulated())),
     }
 }
 

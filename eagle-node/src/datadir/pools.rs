@@ -218,9 +218,11 @@ impl PoolSet {
         let is_unsafe =
             shutdown_counts.unsafe_shutdown().inspect(|it| tracing::warn!("{it}")).is_some();
         let saved_backlog = saved_backlog.filter(|_| !is_unsafe);
-        let mut modes = dirs.iter().filter_map(|dir| pool_dirs::dax_mode(config.pool, dir));
-        let is_unprotected =
-            config.cluster.has_control_plane() && modes.any(|mode| !mode.protection.is_durable());
+        let mut modes =
+            dirs.iter().filter_map(|dir| pool_dirs::dax_mode(config.pool, dir).transpose());
+        // A directory that cannot be probed may be unprotected too.
+        let is_unprotected = config.cluster.has_control_plane()
+            && modes.any(|mode| !mode.is_ok_and(|mode| mode.protection.is_durable()));
         let at_startup = existing_pools.first().map(|(_, first)| {
             PoolsAtStartup::inspect(&open(first)?, &existing_pools, is_unprotected, is_unsafe)
                 .map_err(|error| file_error(&dir, &error))

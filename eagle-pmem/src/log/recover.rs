@@ -44,7 +44,9 @@ pub use report::{DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryR
 use super::state::{CheckpointedExtent, LogState, StaleExtents};
 use super::superblock_state::SuperblockState;
 use super::{Log, LogConfig, RecordLocation};
-use crate::domain::{DaxMode, MapMode, PersistenceDomain, SimulatedPmem, detect_dax};
+use crate::domain::{
+    DaxMode, MapMode, PersistenceDomain, SimulatedPmem, detect_dax, detect_optional_dax,
+};
 use crate::error::PoolError;
 use crate::extent::{ExtentId, ExtentTable};
 use crate::layout::{ExtentHeader, ExtentKind, PAGE_BYTES, SUPERBLOCKS_BYTES, meta};
@@ -183,7 +185,9 @@ impl Log {
         let dax = match config.map_mode {
             MapMode::File => None,
             _ if !file.may_write() => None,
-            MapMode::Auto => detect_dax(file.file()).ok(),
+            MapMode::Auto => detect_optional_dax(file.file()).map_err(|source| {
+                PoolError::File { path: file.path().to_owned(), operation: "probe", source }
+            })?,
             MapMode::EmulatedDax => Some(DaxMode::emulated()),
             MapMode::Dax => {
                 let not_dax = |source| PoolError::NotDax { path: file.path().to_owned(), source };

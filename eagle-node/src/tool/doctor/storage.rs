@@ -97,7 +97,7 @@ pub(super) fn check_data(config: &Config) -> Vec<DoctorFinding> {
 pub(super) fn pmem_capacity(config: &Config) -> Option<u64> {
     let mut free = BTreeMap::new();
     for directory in pool_dirs::configured(config) {
-        pool_dirs::dax_mode(config.pool, &directory.dir)?;
+        pool_dirs::dax_mode(config.pool, &directory.dir).ok()??;
         free.insert(directory.dir.metadata().ok()?.dev(), file_system(&directory.dir).ok()?.1);
     }
     let pools = pools::find(config).unwrap_or_default();

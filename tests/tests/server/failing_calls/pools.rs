@@ -69,6 +69,18 @@ fn the_other_pools_are_synced_before_a_restart() {
 }
 
 #[test]
+fn a_failed_probe_does_not_decide_the_medium_of_a_pool() {
+    // The pool might be on persistent memory, where every reply promises durability.
+    let trial = Trial::new(Some("map data/shard-00.pool"));
+    let mut node = trial.filled_node(0, "--shards 1 --pool auto");
+    node.stop();
+    assert!(!trial.plan.armed(|| node.try_restart()));
+    assert!(node.log().contains("cannot probe"), "{}", node.log());
+    node.restart();
+    assert_eq!(node.call("HGET node0:7 n").unwrap(), "7");
+}
+
+#[test]
 fn a_flush_does_not_wait_for_a_failed_shard() {
     // The healthy shard's part follows a transaction that the other shard will never sync.
     let trial = Trial::new(None);
