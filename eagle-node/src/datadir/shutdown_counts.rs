@@ -13,8 +13,11 @@ use super::pools::on_file;
 use crate::{file_ops, os::start_error::StartError};
 
 const FILE_NAME: &str = "eagle.shutdowns";
+/// Replaces a count that can no longer be read. Both its loss and its return then count as a
+/// change, because either may hide one.
+const UNKNOWN: u64 = u64::MAX;
 
-/// The counts by directory. Those without a count are left out.
+/// The counts by directory. Those that never had a count are left out.
 #[derive(Debug)]
 pub(crate) struct ShutdownCounts {
     path: PathBuf,
@@ -25,25 +28,30 @@ pub(crate) struct ShutdownCounts {
 impl ShutdownCounts {
     /// Reads the counts of `dirs`, and the file in the node's directory.
     pub(crate) fn read(dir: &Path, dirs: &[PathBuf]) -> Result<Self, StartError> {
-        let count = |dir: &PathBuf| {
-            Some((dir.display().to_string(), eagle_pmem::unsafe_shutdown_count(dir)?))
-        };
         let path = dir.join(FILE_NAME);
-        let recorded =
-            on_file(&path, file_ops::read)?.and_then(|text| serde_json::from_slice(&text).ok());
+        let recorded: BTreeMap<String, u64> = on_file(&path, file_ops::read)?
+            .and_then(|text| serde_json::from_slice(&text).ok())
+            .unwrap_or_default();
+        let count = |dir: &PathBuf| {
+            let name = dir.display().to_string();
+            let fallback = recorded.contains_key(&name).then_some(UNKNOWN);
+            Some((name, eagle_pmem::unsafe_shutdown_count(dir).or(fallback)?))
+        };
         let current = dirs.iter().filter_map(count).collect();
-        Ok(Self { path, current, recorded: recorded.unwrap_or_default() })
+        Ok(Self { path, current, recorded })
     }
 
     /// The highest count. Directories may share their modules.
     pub(crate) fn highest(&self) -> Option<u64> {
-        self.current.values().copied().max()
+        self.current.values().copied().filter(|count| *count != UNKNOWN).max()
     }
 
     /// Describes an unsafe shutdown since the last start, if there was one.
     pub(crate) fn unsafe_shutdown(&self) -> Option<String> {
         self.current.iter().find_map(|(dir, count)| {
             let before = self.recorded.get(dir).filter(|before| *before != count)?;
+            let [before, count] = [*before, *count]
+                .map(|it| if it == UNKNOWN { "unknown".to_owned() } else { it.to_string() });
             Some(format!(
                 "'{dir}': the unsafe shutdown count of its persistent memory has changed from \
                  {before} to {count}, so acknowledged writes may be lost"
@@ -59,5 +67,25 @@ impl ShutdownCounts {
         {
             tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_count_may_hide_an_unsafe_shutdown() {
+        // It is reported once, and again when the count returns. No device is behind `/proc`.
+        let dir = tempfile::tempdir().unwrap();
+        let read = || ShutdownCounts::read(dir.path(), &[PathBuf::from("/proc")]).unwrap();
+        assert_eq!(read().unsafe_shutdown(), None);
+        std::fs::write(dir.path().join(FILE_NAME), r#"{"/proc":4}"#).unwrap();
+        assert!(read().unsafe_shutdown().unwrap().contains("from 4 to unknown"));
+        read().store();
+        let mut counts = read();
+        assert_eq!((counts.unsafe_shutdown(), counts.highest()), (None, None));
+        counts.current.insert("/proc".to_owned(), 5);
+        assert!(counts.unsafe_shutdown().unwrap().contains("from unknown to 5"));
     }
 }

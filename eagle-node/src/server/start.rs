@@ -481,8 +481,8 @@ pub(super) fn start_position_recorder(
     let counts = &pool_set.shutdown_counts;
     if let Some(count) = counts.highest() {
         shared.unsafe_shutdowns.get_or_init(|| (count, counts.unsafe_shutdown().is_some()));
-        counts.store();
     }
+    counts.store();
     Ok(recorder)
 }
 
