@@ -164,8 +164,19 @@ impl GroupView {
         migrating.iter().filter(|slot| is_importer(slot.get())).collect()
     }
 
+    /// Those of these slots that migrate to other groups key by key.
+    fn exports(&self, owned: &SlotSet) -> BTreeMap<u16, GroupId> {
+        let mut importers = self.assignment.importers.clone().unwrap_or_default();
+        importers.retain(|slot, importer| {
+            *importer != self.group && SlotId::new(*slot).is_some_and(|slot| owned.contains(slot))
+        });
+        importers
+    }
+
     fn to_restore(&self, owned: SlotSet, assigned_count: usize) -> GroupRestore {
-        let (group, importing) = (self.group, self.imports_of(self.group).without(&owned));
+        let (group, imports) = (self.group, self.imports_of(self.group).without(&owned));
+        let exports = self.exports(&owned).into_keys().filter_map(SlotId::new);
+        let importing: SlotSet = imports.iter().chain(exports).collect();
         let slots = Some(RestoredSlots { group, owned, importing, assigned_count });
         GroupRestore { target: self.target, slots }
     }

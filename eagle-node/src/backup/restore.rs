@@ -306,7 +306,7 @@ impl AofWriter {
 struct ClusterCleanup {
     aof: AofWriter,
     slots: SlotBits,
-    /// The slots that may be migrating to it key by key, and those of them in which it has keys.
+    /// The slots that may be migrating key by key, and those that it owns or has keys in.
     importing: SlotSet,
     imported: BTreeSet<SlotId>,
     snapshot_db: u64,
@@ -323,7 +323,7 @@ impl ClusterCleanup {
             aof: AofWriter::create(&dir.join(CLEANUP_FILE))?,
             slots: slots.owned.iter().collect(),
             importing: slots.importing.clone(),
-            imported: BTreeSet::new(),
+            imported: slots.exports().collect(),
             snapshot_db: 0,
             snapshot_definitions: Vec::new(),
             has_flushed: false,

@@ -549,6 +549,7 @@ impl ControlPlane {
             lease_duration_ms: self.lease_ms(),
             pool_state,
             group_conflict: self.formation.conflict.clone(),
+            is_reopening_slots: false,
         };
         ClusterView { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }

@@ -6,7 +6,7 @@
 
 use std::{io, path::PathBuf};
 
-use eagle_shard::slot::SLOT_COUNT;
+use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
 
 use super::{LocalNode, PersistedLog};
@@ -26,10 +26,18 @@ pub(crate) const FILE_NAME: &str = "eagle.restored";
 pub(crate) struct RestoredSlots {
     pub(crate) group: GroupId,
     pub(crate) owned: SlotSet,
-    /// The slots of other groups that were migrating to it key by key.
+    /// The slots that were migrating key by key: to it or, if it owns them, to other groups.
+    /// Earlier releases ignore the latter.
     pub(crate) importing: SlotSet,
     /// How many slots had an owner in the cluster.
     pub(crate) assigned_count: usize,
+}
+
+impl RestoredSlots {
+    /// Its own slots that other groups were importing.
+    pub(crate) fn exports(&self) -> impl Iterator<Item = SlotId> {
+        self.importing.iter().filter(|slot| self.owned.contains(*slot))
+    }
 }
 
 /// See the [module](self).
@@ -79,7 +87,7 @@ impl RestoredNode {
     pub(super) fn reopen_slot(&self, topology: &Topology) -> Option<TopologyEntry> {
         let slots = self.slots.as_ref()?;
         let to = topology.primary_of(slots.group)?;
-        slots.importing.iter().find_map(|slot| {
+        slots.importing.iter().filter(|slot| !slots.owned.contains(*slot)).find_map(|slot| {
             let from = topology.owner(slot).filter(|owner| *owner != to)?;
             let (known, slot) =
                 (topology.key_migration(slot).unwrap_or_default(), SlotNumber(slot));
@@ -89,6 +97,11 @@ impl RestoredNode {
                 _ => None,
             }
         })
+    }
+
+    /// See [`RestoredSlots::exports`].
+    pub(super) fn exports(&self) -> impl Iterator<Item = SlotId> {
+        self.slots.iter().flat_map(RestoredSlots::exports)
     }
 
     /// A command since the restore takes precedence over the backup.

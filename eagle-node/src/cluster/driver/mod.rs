@@ -657,6 +657,7 @@ impl ClusterThread {
         self.sync_users();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
+        view.raft.is_reopening_slots = self.is_reopening_slots();
         let known = self.shared.cluster.view();
         let is_same = known.as_ref().is_some_and(|known| {
             (known.me, &known.topology, &known.raft) == (view.me, &view.topology, &view.raft)

@@ -1,7 +1,7 @@
 //! Proposes the changes that bring the topology to a wanted state: that of a restored backup, and
 //! the number and placement of the replicas of `cluster-replicas`.
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, time::Duration};
 
 use super::{ClusterThread, HEARTBEAT_TICKS, TICK};
 use crate::{
@@ -13,11 +13,15 @@ use crate::{
 
 /// A surplus replica is removed after this many node timeouts of silence, which outlasts a restart.
 const SILENT_TIMEOUTS: u64 = 6;
+/// How long a restored source waits for its importers. One without keys of a slot leaves it closed.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// See the [module](self).
 #[derive(Debug)]
 pub(super) struct ReconcileState {
     restored: Option<RestoredNode>,
+    /// How long it has waited for its importers, since the restored cluster was assembled.
+    reopen_wait: Duration,
     /// On the leader, the tick since which each unreachable node has been so.
     silent_since: BTreeMap<NodeId, u64>,
     /// On the leader, the version of the topology, and the tick since which it has had that with
@@ -29,6 +33,7 @@ impl ReconcileState {
     pub(super) fn new(config: &Config) -> io::Result<Self> {
         Ok(Self {
             restored: RestoredNode::read(config)?,
+            reopen_wait: Duration::ZERO,
             silent_since: BTreeMap::new(),
             stable_since: None,
         })
@@ -49,6 +54,15 @@ impl ClusterThread {
         self.reconcile.restored.as_ref()?.add_users(self.control_plane.topology())
     }
 
+    /// Whether this node would report keys as missing that had migrated before the backup.
+    pub(super) fn is_reopening_slots(&self) -> bool {
+        let Some(restored) = &self.reconcile.restored else { return false };
+        let topology = self.control_plane.topology();
+        let is_closed =
+            |slot| topology.key_migration(slot).is_none_or(|it| it.migrating_to.is_none());
+        self.reconcile.reopen_wait < REOPEN_TIMEOUT && restored.exports().any(is_closed)
+    }
+
     fn finish_restore(&mut self) {
         let Some(restored) = &self.reconcile.restored else { return };
         let topology = self.control_plane.topology();
@@ -63,6 +77,15 @@ impl ClusterThread {
         }
         if let Some(entry) = restored.reopen_slot(topology) {
             return self.control_plane.propose_if_unchanged(entry);
+        }
+        if self.is_reopening_slots() {
+            self.reconcile.reopen_wait += TICK;
+            return;
+        }
+        // The backup may end between the two steps of a `MIGRATE`, with keys on both nodes.
+        let Some(view) = self.shared.cluster.view() else { return };
+        for slot in restored.exports() {
+            self.shared.cluster.migrations.key_migrations.interrupt(&view, slot);
         }
         let path = RestoredNode::path(&self.shared.config().1);
         if file_ops::remove(&path).is_ok() {

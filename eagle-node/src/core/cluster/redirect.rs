@@ -264,8 +264,8 @@ impl SlotView {
         });
         let is_replica = view.topology.group_of(view.me).is_some() && group.is_none();
         let has_role = is_replica || config.replica.primary.is_empty() && is_confirmed;
-        let is_covered =
-            view.topology.has_full_coverage() || !config.cluster.requires_full_coverage;
+        let is_covered = view.topology.has_full_coverage() && !view.raft.is_reopening_slots
+            || !config.cluster.requires_full_coverage;
         self.is_cluster_up = is_covered && self.has_recent_leader(config);
         let serves = has_role && self.refreshed_us <= self.lease_until_us;
         self.is_serving = serves && self.is_cluster_up;

@@ -100,6 +100,8 @@ pub struct RaftStatus {
     pub pool_state: PoolState,
     /// Why this node of a failover group serves nothing, if another node has other data.
     pub group_conflict: Option<String>,
+    /// This node was restored with slots that were migrating key by key, and are not open yet.
+    pub is_reopening_slots: bool,
 }
 
 /// Whether a node's pools are up to date.

@@ -153,25 +153,32 @@ fn a_whole_cluster_is_restored_with_an_open_slot_and_its_users() {
     let options = format!("--backup-url {}", store.url);
     let nodes = form_cluster(&options, "ok");
     let [source, target] = nodes.each_ref().map(ServerProcess::address);
-    run(source, "ACL SETUSER app on >password; MSET {b}1 1 {b}2 1");
+    run(source, "ACL SETUSER app on >password; MSET {b}1 1 {b}2 1 {b}3 1");
     run(
         target,
         &format!("SET a 1; CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")),
     );
     run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
     run(source, &format!("MIGRATE 127.0.0.1 {} {{b}}1 0 60000", target.port()));
+    // This key is on both nodes, as in the middle of a `MIGRATE`.
+    run(source, &format!("MIGRATE 127.0.0.1 {} {{b}}3 0 60000 COPY", target.port()));
     drop(nodes.map(|node| stop(node, "TERM")));
     let assert_has_keys = |nodes: &[ServerProcess; 2]| {
         await_info(nodes, "cluster_state:ok");
         let mut client = ClusterClient::new(nodes[0].port());
-        for key in ["a", "{b}1", "{b}2"] {
+        for key in ["a", "{b}1", "{b}2", "{b}3"] {
             wait_until(key, || text(&client.request(&["GET", key])) == "1");
         }
     };
 
     let ((restored, _), dirs) = (store.restore_dir(&[]), [new_dir(), new_dir()]);
     (0..2).for_each(|node| copy_dir(&restored.path().join(node.to_string()), dirs[node].path()));
-    assert_has_keys(&start_nodes(&dirs, ""));
+    let nodes = start_nodes(&dirs, "");
+    let source = nodes[0].address();
+    wait_until("the open slot", || call(source, "GET {b}1").contains("ASK"));
+    wait_until("the duplicate's removal", || call(source, "DBSIZE") == "Integer(1)");
+    assert_has_keys(&nodes);
+    drop(nodes);
 
     let live = form_cluster(&options, "foreign");
     store.lines("restore", &["--into", &live[1].address().to_string()]);
