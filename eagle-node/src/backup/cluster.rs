@@ -279,6 +279,12 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         shares.push(owned);
     }
     let count = taken.len() + newest.assigned_slots().without(&taken).len();
+    // The owner may be restored to an open slot that the newest view shows as closed.
+    let importers: Vec<GroupId> = views
+        .iter()
+        .zip(&shares)
+        .flat_map(|(view, owned)| view.exports(owned).into_values())
+        .collect();
     let mut plan = Vec::new();
     for (view, owned) in views.iter().zip(shares) {
         // Their migration is committed, so the target has their keys before it learns of that.
@@ -287,7 +293,10 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
             return Err(view.ends_before_import(&gained));
         }
         let owned: SlotSet = owned.iter().chain(gained.iter()).collect();
-        if !owned.is_empty() || !newest.imports_of(view.group).is_empty() {
+        if !owned.is_empty()
+            || importers.contains(&view.group)
+            || !newest.imports_of(view.group).is_empty()
+        {
             let first_slot = owned.ranges().next().map_or(u16::MAX, |range| *range.start());
             plan.push(((first_slot, view.group), view.to_restore(owned, count)));
         }
@@ -369,6 +378,37 @@ mod tests {
             let times: Vec<u64> = plan.iter().map(|it| it.until_ms(&catalog).unwrap()).collect();
             assert_eq!(times, expected);
         }
+    }
+
+    fn group_id(number: u8) -> GroupId {
+        GroupId::new([number; 20])
+    }
+
+    /// The slots of groups 0, 1 and so on. Slot 3300, of the key `b`, may have an importer.
+    fn assignment_of(
+        topology_version: u64,
+        owned: &[&str],
+        importer: Option<u8>,
+    ) -> SlotAssignment {
+        let owners = (0..).map(group_id).zip(owned.iter().map(|it| it.parse().unwrap())).collect();
+        let importers = Some(importer.into_iter().map(|it| (3300, group_id(it))).collect());
+        let migrating = importer.into_iter().map(|_| SlotId::of(b"b")).collect();
+        SlotAssignment { owners, migrating, importers, topology_version }
+    }
+
+    fn latest_view(number: u8, unix_ms: u64, assignment: SlotAssignment) -> GroupView {
+        GroupView { group: group_id(number), target: RestoreTarget::Latest, unix_ms, assignment }
+    }
+
+    #[test]
+    fn a_group_that_imports_its_first_slot_is_restored() {
+        // Only a group that takes no part in the migration has recorded its end.
+        let open = || assignment_of(1, &["0", "3299-3300"], Some(2));
+        let closed = assignment_of(2, &["0", "3299", "3300"], None);
+        let views =
+            [latest_view(0, 9, closed), latest_view(1, 5, open()), latest_view(2, 5, open())];
+        let last = assign_slots(&views).unwrap().pop().unwrap().slots.unwrap();
+        assert_eq!((last.group, last.importing.len()), (group_id(2), 1));
     }
 
     #[test]
