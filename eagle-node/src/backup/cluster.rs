@@ -208,6 +208,7 @@ pub(crate) fn plan_cluster(
     let is_fatal =
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
+    backdate_replaced_groups(&mut views);
     complete_imports(reader, catalog, &mut views)?;
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
@@ -222,6 +223,26 @@ pub(crate) fn plan_cluster(
             plan_cluster(reader, catalog, RestoreTarget::Time(common_ms))
         }
         (plan, ..) => plan,
+    }
+}
+
+/// A group that has lost its slots while it was unreachable may keep uploading. Its view is no
+/// newer than that of a member that knows of the loss. Versions alone do not order the views,
+/// because they begin anew in a restored cluster.
+fn backdate_replaced_groups(views: &mut [GroupView]) {
+    let known_ms = |view: &GroupView| {
+        let SlotAssignment { owners, topology_version, .. } = &view.assignment;
+        let informed = views.iter().filter(|other| {
+            (1..other.assignment.topology_version).contains(topology_version)
+                && owners.contains_key(&other.group)
+                && !other.assignment.owners.contains_key(&view.group)
+        });
+        let informed_ms = informed.map(|other| other.unix_ms).max();
+        informed_ms.filter(|_| owners.contains_key(&view.group)).unwrap_or(u64::MAX)
+    };
+    let limits: Vec<u64> = views.iter().map(known_ms).collect();
+    for (view, limit_ms) in views.iter_mut().zip(limits) {
+        view.unix_ms = view.unix_ms.min(limit_ms);
     }
 }
 
@@ -409,6 +430,18 @@ mod tests {
             [latest_view(0, 9, closed), latest_view(1, 5, open()), latest_view(2, 5, open())];
         let last = assign_slots(&views).unwrap().pop().unwrap().slots.unwrap();
         assert_eq!((last.group, last.importing.len()), (group_id(2), 1));
+    }
+
+    #[test]
+    fn a_removed_group_that_keeps_uploading_gets_no_slots() {
+        // Group 0 has taken the slot of group 1, whose backup ends later.
+        let mut views = [
+            latest_view(0, 5, assignment_of(2, &["0-1"], None)),
+            latest_view(1, 9, assignment_of(1, &["0", "1"], None)),
+        ];
+        backdate_replaced_groups(&mut views);
+        assert_eq!(views.each_ref().map(|view| view.unix_ms), [5, 5]);
+        assert_eq!(assign_slots(&views).unwrap().len(), 1);
     }
 
     #[test]
