@@ -4,6 +4,8 @@
 //! Each group records the owners as it knows them, and groups learn of a change at different times.
 //! The plan for a restore gives each slot to one group that had its keys.
 
+mod open_slots;
+
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use eagle_resp::OwnedArgs;
@@ -209,7 +211,7 @@ pub(crate) fn plan_cluster(
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
     backdate_replaced_groups(&mut views);
-    complete_imports(reader, catalog, &mut views)?;
+    open_slots::align_views(reader, catalog, &mut views, target)?;
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
     let members: Vec<_> =
@@ -358,10 +360,10 @@ mod tests {
         fn advance(&self, _: u64) {}
     }
 
-    /// Stores a timeline that covers the times from 10 to 90.
+    /// Stores a timeline that covers the times from 10 to that of its last record.
     fn write_timeline(dir: &Path, group: GroupId, records: Vec<(RecordKind, u64, Vec<u8>)>) {
         let id = TimelineId { group: Some(group), start_ms: 10, random: 1 };
-        let name = id.object(ObjectKind::Segment, 0, 90);
+        let name = id.object(ObjectKind::Segment, 0, records.last().unwrap().1);
         let path = dir.join(name.to_string());
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(dir.join(id.first_snapshot().to_string()), "unread").unwrap();
@@ -389,7 +391,7 @@ mod tests {
             (RecordKind::Commands, unix_ms, eagle_resp::encode(&[b"SET", b"b", b"1"]))
         };
         let dir = tempfile::tempdir().unwrap();
-        write_timeline(dir.path(), ids[0], vec![slots(9, 1), slots(20, 2)]);
+        write_timeline(dir.path(), ids[0], vec![slots(9, 1), slots(20, 2), slots(90, 2)]);
         write_timeline(dir.path(), ids[1], vec![slots(9, 1), set(40), slots(50, 2), set(60)]);
         let store = BackupStore::open(&StoreUrl::Folder(dir.path().into())).unwrap();
         let catalog = BackupCatalog::load(&store, None).unwrap();
@@ -442,6 +444,35 @@ mod tests {
         backdate_replaced_groups(&mut views);
         assert_eq!(views.each_ref().map(|view| view.unix_ms), [5, 5]);
         assert_eq!(assign_slots(&views).unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_source_is_restored_to_before_a_migrate_that_its_importer_lacks() {
+        // The source deletes the key at 30. The importer records it earlier, later or not at all.
+        use RestoreTarget::{Latest, Time};
+        let open = serde_json::to_vec(&assignment_of(1, &["3300", "3301"], Some(1))).unwrap();
+        let slots = |unix_ms: u64| (RecordKind::Slots, unix_ms, open.clone());
+        let write = |unix_ms: u64, line: &str| {
+            let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            (RecordKind::Commands, unix_ms, eagle_resp::encode(&argv))
+        };
+        for (last, target, expected_ms) in [
+            (slots(20), Latest, 30),
+            (slots(50), Latest, 90),
+            (write(29, "RESTORE b 0 x"), Latest, 90),
+            (write(50, "RESTORE b 0 x"), Latest, 90),
+            (write(50, "RESTORE b 0 x"), Time(40), 30),
+            (write(50, "SET b x"), Time(40), 40),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            write_timeline(dir.path(), group_id(0), vec![slots(9), write(30, "DEL b"), slots(90)]);
+            write_timeline(dir.path(), group_id(1), vec![slots(9), last]);
+            let store = BackupStore::open(&StoreUrl::Folder(dir.path().into())).unwrap();
+            let catalog = BackupCatalog::load(&store, None).unwrap();
+            let reader = BackupReader { store: &store, progress: &NoProgress };
+            let plan = plan_cluster(reader, &catalog, target).unwrap();
+            assert_eq!(plan[0].until_ms(&catalog).unwrap(), expected_ms, "{target:?}");
+        }
     }
 
     #[test]
