@@ -159,6 +159,9 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     {
         return Ok(StartOutcome::RetryLater);
     }
+    if is_locked && core.is_index_replaced(call.session, &call.args[1]) {
+        return Err(Error::Message(IndexCatalog::INDEX_REPLACED));
+    }
     if !follows_cluster(core) || !is_internal {
         return begin_change(core, call);
     }
@@ -324,6 +327,31 @@ mod tests {
             }
             assert_eq!(request(&mut fixture, other, "EXEC"), "*2 +OK :1");
             assert_eq!(request(&mut fixture, other, "FT.DROPINDEX i DD"), "-Unknown index name");
+            assert_eq!(fixture.requests_in_flight(), 0);
+        }
+    }
+
+    #[test]
+    fn a_drop_spares_an_index_that_takes_its_name() {
+        // The drop takes many turns, because its index is still being built.
+        for (name, change) in [
+            ("a", "FT.ALIASUPDATE a kept\r\n"),
+            ("i", "MULTI\r\nFT.DROPINDEX i\r\nFT.CREATE i PREFIX 1 k: SCHEMA t TAG\r\nEXEC\r\n"),
+        ] {
+            let mut fixture = TestNode::new(2, Config::default());
+            let (one, other) = (fixture.connect(0), fixture.connect(1));
+            for number in 0..3000 {
+                request(&mut fixture, one, &format!("HSET b:{number} t sea"));
+            }
+            request(&mut fixture, one, "HSET k:1 t sea");
+            request(&mut fixture, one, "FT.CREATE kept PREFIX 1 k: SCHEMA t TAG");
+            request(&mut fixture, one, "FT.CREATE i PREFIX 1 b: SCHEMA t TAG");
+            request(&mut fixture, one, "FT.ALIASADD a i");
+            fixture.call_nowait(one, &format!("FT.DROPINDEX {name} DD"));
+            assert!(!fixture.send(other, change.into()).contains('-'), "{change}");
+            assert!(fixture.read(one).starts_with("-ERR The index was replaced"), "{change}");
+            let count = format!("FT.SEARCH {name} * LIMIT 0 0");
+            assert_eq!(request(&mut fixture, one, &count), "*1 :1");
             assert_eq!(fixture.requests_in_flight(), 0);
         }
     }

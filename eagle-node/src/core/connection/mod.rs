@@ -180,6 +180,8 @@ pub struct Session<Script = Option<Box<ScriptRun>>> {
     pub(super) socket: SocketState,
     /// Its `FT.DROPINDEX ... DD` has deleted the documents, except for the last batch.
     pub(super) has_dropped_documents: bool,
+    /// The name in that command, and the ID of the index that it meant at first.
+    pub(super) dropped_index: Option<Box<(Vec<u8>, u64)>>,
     /// What it has used of its quota for this turn.
     pub(super) turn: TurnUsage,
     /// Which of the core's session lists it is in.
@@ -203,7 +205,8 @@ impl<Script> Session<Script> {
             fieldsets is_command_blocked transaction incoming_migration fencing_token tracking
             replica_handshake subscriptions watched_keys is_addressed placement activity
             output_timers accounting search_memory stop_reason hold_waits close_state socket
-            has_dropped_documents turn lists decoder input value_streamed_to_log replies order
+            has_dropped_documents dropped_index turn lists decoder input value_streamed_to_log
+            replies order
         )
     }
 }
@@ -258,6 +261,7 @@ impl Session {
             close_state: CloseState::Open,
             socket: SocketState::default(),
             has_dropped_documents: false,
+            dropped_index: None,
             turn: TurnUsage::default(),
             lists: ListMembership::default(),
             decoder: Decoder::default(),

@@ -9,12 +9,17 @@
 //! Without slices, all clients would wait while many documents are deleted. If the client
 //! disconnects meanwhile, the index and the remaining documents stay.
 //!
+//! Invariant: a drop deletes the documents of one index. Another may take its name or alias between
+//! slices, so each request ends with the index's ID.
+//!
 //! `TEMPORARY` indexes are dropped the same way once no core has used them for long enough. In a
 //! cluster they are never dropped, because a node does not know how others use them. For the same
 //! reason, their idle time on a replica starts when it becomes a primary.
 //!
 //! The drop is a *fan-out*, a command that awaits a *report* from each core, and `index` identifies
 //! it. The search index is given by `name`. `NO_CLIENT` stands for the node itself.
+
+use eagle_resp::Args;
 
 use crate::{
     core::{
@@ -32,9 +37,9 @@ use crate::{
 
 /// The documents that a core deletes per slice.
 const SLICE_DOCUMENTS: usize = 100;
-/// The last argument of a request that asks a core when it last used the index.
+/// The operation of a request that asks a core when it last used the index.
 const QUERY_LAST_USE: &[u8] = b"USED";
-/// The last argument of a request that asks a core to delete a slice of documents.
+/// The operation of a request that asks a core to delete a slice of documents.
 const DELETE_SLICE: &[u8] = b"SOME";
 
 impl Core {
@@ -43,9 +48,24 @@ impl Core {
     pub(crate) fn has_dropped_documents(&mut self, session: &mut Session, name: &[u8]) -> bool {
         let has_dropped = std::mem::take(&mut session.has_dropped_documents);
         if !has_dropped {
+            let id = self.engine.shard.catalog().index_id(name);
+            session.dropped_index = id.map(|id| Box::new((name.to_vec(), id)));
             self.start_index_drop(session.conn, name, DELETE_SLICE);
         }
         has_dropped
+    }
+
+    /// Ends the sliced part of a session's drop. Returns whether another index has taken the name.
+    pub(crate) fn is_index_replaced(&self, session: &mut Session, name: &[u8]) -> bool {
+        let dropped = session.dropped_index.take().filter(|dropped| dropped.0 == name);
+        let current = self.engine.shard.catalog().index_id(name);
+        dropped.zip(current).is_some_and(|(dropped, id)| dropped.1 != id)
+    }
+
+    /// Whether the name in a request of a sliced drop still means the index with its ID.
+    fn is_same_index(&self, args: Args<'_>) -> bool {
+        let id = args.get(1).and_then(|name| self.engine.shard.catalog().index_id(name));
+        id.is_some_and(|id| args.get(4) == Some(&id.to_le_bytes()[..]))
     }
 
     /// Drops a temporary index that is no longer used.
@@ -70,8 +90,10 @@ impl Core {
     }
 
     fn start_index_drop(&mut self, client: ConnId, name: &[u8], operation: &[u8]) {
+        // No index has the ID 0.
+        let id = self.engine.shard.catalog().index_id(name).unwrap_or(0).to_le_bytes();
         let (args, kind) =
-            ([b"ft.dropindex", name, b"DD", operation], FanOutKind::DropDocuments(client));
+            ([b"ft.dropindex", name, b"DD", operation, &id[..]], FanOutKind::DropDocuments(client));
         let fan_out = self.ongoing.fan_outs.add_internal("ft.dropindex", &args, kind);
         self.request_reports(fan_out);
     }
@@ -83,8 +105,9 @@ impl Core {
         if operation == QUERY_LAST_USE {
             return Some(ReportPayload::Counts(vec![self.engine.shard.index_last_used(name).0]));
         }
-        let has_more =
-            self.can_drop_index() && self.drop_documents(name, SLICE_DOCUMENTS, true, call.now);
+        let has_more = self.can_drop_index()
+            && self.is_same_index(call.args)
+            && self.drop_documents(name, SLICE_DOCUMENTS, true, call.now);
         Some(ReportPayload::Counts(vec![u64::from(has_more)]))
     }
 
@@ -109,7 +132,8 @@ impl Core {
 
     /// Continues the drop after all cores have finished a slice.
     pub(crate) fn advance_index_drop(&mut self, index: u32, now: TurnTime) {
-        let can_drop = self.can_drop_index();
+        let can_drop = self.can_drop_index()
+            && self.is_same_index(self.ongoing.fan_outs[index as usize].args.as_args());
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::DropDocuments(client) = fan_out.kind else {
             unreachable!("the fan-out drops documents")
@@ -120,12 +144,13 @@ impl Core {
         });
         let max_count = counts.max().unwrap_or(0);
         let name = fan_out.args.as_args().get(1).unwrap_or_default().to_vec();
+        let id = fan_out.args.as_args().get(4).unwrap_or_default().to_vec();
         let is_usage_query = fan_out.args.as_args().get(3) == Some(QUERY_LAST_USE);
         let is_abandoned = client != NO_CLIENT
             && !(self.sessions.is_open(client) && self.is_still_allowed(client, index));
         let time = self.shared.steady_time(now);
         if is_usage_query && can_drop && self.engine.shard.is_index_idle(&name, max_count, time) {
-            let args = [&b"ft.dropindex"[..], &name, b"DD", DELETE_SLICE];
+            let args = [&b"ft.dropindex"[..], &name, b"DD", DELETE_SLICE, &id];
             self.ongoing.fan_outs[index as usize].args = args.into_iter().collect();
             return self.request_reports(index);
         }

@@ -42,6 +42,9 @@ pub struct IndexCatalog {
 }
 
 impl IndexCatalog {
+    /// The error of a drop whose index name has come to mean another index.
+    pub const INDEX_REPLACED: &str = "ERR The index was replaced while it was being dropped";
+
     /// Increases with each change.
     #[must_use]
     pub fn version(&self) -> u64 {
@@ -141,6 +144,12 @@ impl IndexCatalog {
     pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<IndexDefinition>> {
         let name = self.aliases.get(name).map_or(name, |named| named);
         self.definitions.get(name)
+    }
+
+    /// The ID of the index with this name or alias. A later index of that name has another.
+    #[must_use]
+    pub fn index_id(&self, name: &[u8]) -> Option<u64> {
+        self.find(name).map(|definition| definition.id)
     }
 
     /// The names of all indexes.
