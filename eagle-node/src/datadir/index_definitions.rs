@@ -133,6 +133,7 @@ pub(crate) fn change_in_cluster(
     args: Args<'_>,
 ) -> Result<i64, DefinitionChangeError> {
     let redefined = TopologyError::DefinitionsChanged.to_string();
+    let mut dropped_id = None;
     for _ in 0..ATTEMPTS_MAX {
         let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
         let current_definitions = view.topology.definitions();
@@ -140,9 +141,8 @@ pub(crate) fn change_in_cluster(
         shared.adopt_index_definitions();
         let (after, number) = changed_catalog(shared, args)?;
         if args.get(0) == Some(DROP_INDEX) && args.get(2).is_some_and(|arg| is_keyword(arg, "DD")) {
-            let drop: OwnedArgs = [DROP_INDEX, &args[1], b"DD"].into_iter().collect();
-            let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
-            query_nodes(cluster, primaries.collect(), 0, DELETION_TIMEOUT_MS)?;
+            dropped_id = dropped_id.or_else(|| shared.index_definitions.load().index_id(&args[1]));
+            delete_documents(shared, cluster, &args[1], dropped_id)?;
         }
         let commands = IndexDefinitions::encode_commands(&after.cluster_commands());
         current_definitions.check_size(&commands)?;
@@ -165,6 +165,34 @@ pub(crate) fn change_in_cluster(
         return Ok(number);
     }
     Err(ClusterChangeError::from(TopologyError::DefinitionsChanged).into())
+}
+
+/// Has all primaries delete the documents of the index with this name and ID. That cannot be
+/// undone, so no node may act on an outdated definition.
+fn delete_documents(
+    shared: &SharedState,
+    cluster: &ClusterHandle,
+    name: &[u8],
+    id: Option<u64>,
+) -> Result<(), DefinitionChangeError> {
+    // A read barrier: this entry is refused once the node has applied all earlier ones.
+    let barrier = TopologyEntry::SetDefinitions { base_version: u64::MAX, commands: Vec::new() };
+    let refusal = TopologyError::DefinitionsChanged.to_string();
+    match cluster.submit_change(ClusterChange::Propose(barrier)) {
+        Err(ClusterChangeError::Refused(reply)) if reply == refusal => {}
+        result => result?,
+    }
+    let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
+    shared.adopt_index_definitions();
+    let catalog = shared.index_definitions.load().clone();
+    // If the index is gone, the caller's next attempt reports that.
+    let Some(current_id) = catalog.index_id(name) else { return Ok(()) };
+    if Some(current_id) != id {
+        return Err(DefinitionChangeError::Rejected(IndexCatalog::INDEX_REPLACED.to_owned()));
+    }
+    let drop: OwnedArgs = [DROP_INDEX, name, b"DD"].into_iter().collect();
+    let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
+    query_nodes(cluster, primaries.collect(), view.topology.version(), DELETION_TIMEOUT_MS)
 }
 
 /// Sends requests to nodes, and waits for their responses. A node responds once it knows

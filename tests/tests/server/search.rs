@@ -190,6 +190,18 @@ fn a_search_in_a_cluster_finds_all_documents() {
     let reply = joined.call(&["FT.SEARCH", "books", "eagles"]);
     cluster.nodes[1].process.signal("CONT");
     assert!(text(&reply).contains("did not answer the search"), "{reply:?}");
+    // A node that cannot confirm its definitions deletes nothing.
+    let counts = cluster.key_counts();
+    let signal_others = |name: &str| {
+        for at in [0, 1, 3] {
+            cluster.nodes[at].process.signal(name);
+        }
+    };
+    signal_others("STOP");
+    let reply = cluster.connect(2).call(&["FT.DROPINDEX", "books", "DD"]);
+    signal_others("CONT");
+    assert!(matches!(reply, RespValue::Error(_)), "{reply:?}");
+    assert_eq!(cluster.key_counts(), counts);
     assert_eq!(wait_for_success(&mut cluster.connect(2), &["FT.DROPINDEX", "books", "DD"]), ok);
     assert_eq!(cluster.key_counts(), [0; 4]);
 }
