@@ -155,6 +155,7 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     if deletes_locally
         && !is_locked
         && deletes_documents(call.args)
+        && is_intended_index(core, call.args)
         && !core.has_dropped_documents(call.session, &call.args[1])
     {
         return Ok(StartOutcome::RetryLater);
@@ -171,6 +172,15 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
 /// Whether the option `DD` is given.
 fn deletes_documents(args: Args<'_>) -> bool {
     args.get(2).is_some_and(|part| is_keyword(part, "DD"))
+}
+
+/// Whether the name in another node's request to delete documents means the same index here. The
+/// request may arrive after a change of the definitions, which its sender then notices too.
+fn is_intended_index(core: &Core, args: Args<'_>) -> bool {
+    args.get(3).filter(|_| follows_cluster(core)).is_none_or(|intended| {
+        let own = core.shard().catalog().selection_hash(&args[1]);
+        own.is_some_and(|own| own.as_bytes() == intended)
+    })
 }
 
 fn log_changed(_: &Config, args: Args<'_>) {
@@ -190,7 +200,7 @@ fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     if let Some(payload) = core.run_drop_slice(call) {
         return CoreReport { core: core.id(), payload };
     }
-    if deletes_documents(call.args) {
+    if deletes_documents(call.args) && is_intended_index(core, call.args) {
         // Without a client, only the core that drops the index has locked its keys.
         let skips_locked = call.conn == NO_CLIENT && call.from != core.id();
         let transaction = (call.conn != NO_CLIENT).then_some((call.from, call.conn));
@@ -250,7 +260,10 @@ mod tests {
     use eagle_resp::OwnedArgs;
 
     use super::super::test_node::{TestClient, TestNode};
-    use crate::config::Config;
+    use crate::{
+        config::Config,
+        topology::{IndexDefinitions, TopologyEntry},
+    };
 
     /// Sends a command line and returns the reply. `^` stands for a space within an argument.
     fn request(fixture: &mut TestNode, client: TestClient, line: &str) -> String {
@@ -353,6 +366,27 @@ mod tests {
             let count = format!("FT.SEARCH {name} * LIMIT 0 0");
             assert_eq!(request(&mut fixture, one, &count), "*1 :1");
             assert_eq!(fixture.requests_in_flight(), 0);
+        }
+    }
+
+    #[test]
+    fn a_delayed_request_of_another_node_deletes_only_the_intended_documents() {
+        // The first request is for an earlier index of that name.
+        let [earlier, current] = ["a", "b"].map(|prefix| {
+            let line = format!("ft.create i PREFIX 1 {prefix} SCHEMA t TAG");
+            let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+            super::IndexCatalog::default().with_command(args.as_args()).unwrap().0
+        });
+        let mut fixture = TestNode::clustered(2, &[]);
+        let (client, node) = (fixture.connect(0), fixture.connect_internal(0));
+        let commands = IndexDefinitions::encode_commands(&current.cluster_commands());
+        fixture.apply_entry(TopologyEntry::SetDefinitions { base_version: 0, commands }).unwrap();
+        fixture.tick();
+        assert_eq!(request(&mut fixture, client, "HSET b t sea"), ":1");
+        for (catalog, exists) in [(earlier, ":1"), (current, ":0")] {
+            let line = format!("FT.DROPINDEX i DD {}", catalog.selection_hash(b"i").unwrap());
+            assert_eq!(request(&mut fixture, node, &line), "+OK");
+            assert_eq!(request(&mut fixture, client, "EXISTS b"), exists);
         }
     }
 

@@ -190,7 +190,9 @@ fn delete_documents(
     if Some(current_id) != id {
         return Err(DefinitionChangeError::Rejected(IndexCatalog::INDEX_REPLACED.to_owned()));
     }
-    let drop: OwnedArgs = [DROP_INDEX, name, b"DD"].into_iter().collect();
+    // Releases up to 0.3.0 ignore the last argument.
+    let selection = catalog.selection_hash(name).unwrap_or_default();
+    let drop: OwnedArgs = [DROP_INDEX, name, b"DD", selection.as_bytes()].into_iter().collect();
     let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
     query_nodes(cluster, primaries.collect(), view.topology.version(), DELETION_TIMEOUT_MS)
 }

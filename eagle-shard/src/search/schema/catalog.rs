@@ -152,6 +152,20 @@ impl IndexCatalog {
         self.find(name).map(|definition| definition.id)
     }
 
+    /// A hash of the name, key type, prefixes and filter of an index. Unlike its ID, it is the same
+    /// on all nodes. They compare it, so it must not change between releases.
+    #[must_use]
+    pub fn selection_hash(&self, name: &[u8]) -> Option<String> {
+        let definition = self.find(name)?;
+        let mut wire = WireWriter::default();
+        wire.text(&definition.name).byte(u8::from(definition.is_json));
+        wire.text(definition.filter.as_ref().map_or(&[][..], |(text, _)| text.as_slice()));
+        for prefix in &definition.prefixes {
+            wire.text(prefix);
+        }
+        Some(xxh3_64(&wire.0).to_string())
+    }
+
     /// The names of all indexes.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.definitions.keys().map(|name| &name[..])
