@@ -63,6 +63,8 @@ pub(crate) enum PipelineError {
         .command.as_ref().map(|it| format!("'{}': ", it.escape_ascii())).unwrap_or_default()
     )]
     Rejected { command: Option<Vec<u8>>, reply: String },
+    #[error("database {0} does not exist here: start this node with more 'databases'")]
+    MissingDatabase(u64),
     #[error("the node ends")]
     Closed,
     #[error("it gives no answer")]

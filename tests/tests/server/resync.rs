@@ -401,3 +401,16 @@ fn a_promotion_survives_a_restart_after_a_change_of_dir() {
     let promoted = crash(replica, &primary, &[], || ());
     assert_eq!(field(&mut RawClient::connect(promoted.address()), "role"), "master");
 }
+
+#[test]
+fn writes_to_a_missing_database_change_no_other() {
+    // The replica may still be promoted. The key in database 5 makes each full sync fail.
+    let (primary, replica) = start_pair(2);
+    let replica = crash(replica, &primary, &["--databases", "5"], || ());
+    assert_eq!(call(&primary, "SET k kept"), "OK");
+    await_offset(&replica, number(&primary, "master_repl_offset"));
+    let lines = ["MULTI", "INCR a", "SELECT 5", "SET k other", "SELECT 0", "INCR a", "EXEC"];
+    RawClient::connect(primary.address()).run_pipeline(lines);
+    wait_until(&replica, "it diverges", || number(&replica, "eagle_link_divergences") == 1);
+    assert_eq!(call(&replica, "GET k"), "kept");
+}

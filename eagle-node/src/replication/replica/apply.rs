@@ -35,6 +35,10 @@ impl BatchApplier {
         batch: &RequestBatch,
         config: &Config,
     ) -> Result<(), PipelineError> {
+        // After a failed `SELECT`, the next commands would change the wrong database.
+        if batch.highest_db >= u64::from(config.databases) {
+            return Err(PipelineError::MissingDatabase(batch.highest_db));
+        }
         let last = std::mem::replace(&mut self.last_core, batch.core);
         if last != batch.core && self.in_flight.is_empty() {
             self.pipelines[last].iter_mut().for_each(CommandPipeline::release_large_buffers);

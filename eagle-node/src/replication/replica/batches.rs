@@ -76,6 +76,8 @@ pub struct RequestBatch {
     pub core: usize,
     /// If they are a transaction: the count for its `#batch` request.
     pub transaction_count: Option<usize>,
+    /// The highest database that they select.
+    pub(super) highest_db: u64,
     bytes: Vec<u8>,
     requests: Vec<BatchCommand>,
 }
@@ -156,6 +158,8 @@ struct CommandTraits {
     is_unrecordable: bool,
     /// The core that owns their first key.
     first_core: Option<usize>,
+    /// The highest database that they select.
+    highest_db: u64,
 }
 
 impl CommandTraits {
@@ -165,6 +169,7 @@ impl CommandTraits {
         self.has_transaction |= other.has_transaction;
         self.is_unrecordable |= other.is_unrecordable;
         self.first_core = self.first_core.or(other.first_core);
+        self.highest_db = self.highest_db.max(other.highest_db);
     }
 }
 
@@ -346,7 +351,7 @@ impl StreamBatcher {
             Some(name) if !keeps_data && !is_delimiter => {
                 self.traits_of(name, first, || args.next().is_some())
             }
-            _ => Default::default(),
+            _ => (CommandTraits { highest_db: db.unwrap_or(0), ..CommandTraits::default() }, None),
         };
         if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_MULTI_BEGIN) {
             self.transaction =
@@ -402,6 +407,7 @@ impl StreamBatcher {
             has_transaction: false,
             is_unrecordable: keyed.is_none(),
             first_core: shard.map(CoreId::index),
+            highest_db: 0,
         };
         (traits, shard.filter(|_| is_independent))
     }
@@ -523,7 +529,8 @@ impl StreamBatcher {
         let (core, writes_keys) = (self.busy_core, traits.write_bytes > 0);
         let count = if writes_keys && !traits.is_unrecordable { requests.len() } else { 0 };
         let transaction_count = (writes_keys || traits.has_transaction).then_some(count);
-        let mut framed = RequestBatch { core, transaction_count, bytes, requests };
+        let highest_db = traits.highest_db.max(start.db);
+        let mut framed = RequestBatch { core, transaction_count, highest_db, bytes, requests };
         framed.group_by_shard(self.colocation.shards());
         self.selected_dbs.resize(self.selected_dbs.len().max(core + 1), 0);
         if std::mem::replace(&mut self.selected_dbs[core], end.db) != start.db {
