@@ -184,6 +184,12 @@ impl ShardEngine {
 
     /// Applies the configuration, at startup and after each change.
     pub(crate) fn configure(&mut self, config: &Arc<Config>) {
+        // A replica that stops evicting still lacks the keys that it has evicted.
+        let stays_replica =
+            !self.config.replica.primary.is_empty() && !config.replica.primary.is_empty();
+        if stays_replica && self.config.memory_limit() > 0 && config.memory_limit() == 0 {
+            self.shared.primary_link.set_local_writes(true);
+        }
         (self.config, self.sync_mode) = (Arc::clone(config), config.sync());
         let shard = &mut self.shard;
         shard.set_eviction(config.eviction());

@@ -414,3 +414,19 @@ fn writes_to_a_missing_database_change_no_other() {
     wait_until(&replica, "it diverges", || number(&replica, "eagle_link_divergences") == 1);
     assert_eq!(call(&replica, "GET k"), "kept");
 }
+
+#[test]
+fn a_replica_that_has_evicted_keys_offers_no_partial_resync() {
+    // It no longer has a memory limit when it is promoted.
+    let (primary, replica) = start_pair(2);
+    assert_eq!(call(&primary, "SET k v"), "OK");
+    await_offset(&replica, number(&primary, "master_repl_offset"));
+    let limit = "replica-ignore-maxmemory no maxmemory-policy allkeys-random maxmemory 1";
+    assert_eq!(call(&replica, &format!("CONFIG SET {limit}")), "OK");
+    wait_until(&replica, "it evicts", || number(&replica, "evicted_keys") == 1);
+    assert_eq!(call(&replica, "CONFIG SET maxmemory 0"), "OK");
+    assert_eq!(call(&replica, "REPLICAOF NO ONE"), "OK");
+    wait_until(&replica, "it takes a write", || call(&replica, "SET own 1") == "OK");
+    assert_eq!(call(&primary, &format!("REPLICAOF 127.0.0.1 {}", replica.port())), "OK");
+    assert_converges(&replica, &primary, 1, "it has evicted a key");
+}

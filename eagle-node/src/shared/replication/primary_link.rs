@@ -16,7 +16,7 @@ pub struct PrimaryLinkState {
     /// When the link retries after a *divergence* (a replicated command that could not be applied)
     /// or a failed full sync, in Unix milliseconds; 0 if it is not backing off.
     retry_unix_ms: AtomicU64,
-    /// Clients have changed data here since the full sync.
+    /// Clients or eviction may have changed data here since the full sync.
     has_local_writes: AtomicBool,
     /// The link has been up since the data here was last removed.
     has_data: AtomicBool,
@@ -202,13 +202,13 @@ impl PrimaryLinkState {
         self.connection.update(kill).is_ok()
     }
 
-    /// Whether clients have changed data here since the full sync.
+    /// Whether clients or eviction may have changed data here since the full sync.
     #[must_use]
     pub fn has_local_writes(&self) -> bool {
         self.has_local_writes.load(Ordering::Acquire)
     }
 
-    /// Set when clients change data here, and cleared when a full sync replaces it.
+    /// Set when the data may differ from the primary's, and cleared when a full sync replaces it.
     pub(crate) fn set_local_writes(&self, has_writes: bool) {
         if self.has_local_writes() != has_writes {
             self.has_local_writes.store(has_writes, Ordering::Release);
