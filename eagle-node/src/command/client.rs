@@ -120,6 +120,9 @@ fn durability(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.engine.is_persistent() && requested.is_some_and(|mode| mode != SyncMode::No) {
         return Err(Error::Message(NO_POOL));
     }
+    if requested.is_some_and(|mode| mode != SyncMode::Always) {
+        core.shared().pool_positions.report_deferred_syncs();
+    }
     call.session.options.durability = requested;
     call.reply.ok();
     Ok(())

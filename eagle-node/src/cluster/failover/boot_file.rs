@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `CLEAN` is 1 after a clean shutdown. Otherwise it is 2 if the node has run without
-//! `sync always`, or else 0. Releases up to 0.3.0 read 2 as 0.
+//! `sync always` for some client, or else 0. Releases up to 0.3.0 read 2 as 0.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 

@@ -204,7 +204,7 @@ struct PositionFile {
     is_checked: bool,
     /// Iterations since the first unsynced write.
     unsynced_rounds: u64,
-    /// Whether `sync` was not `always` at some time since the last clean shutdown or reboot.
+    /// Whether replies may have preceded their sync since the last clean shutdown or reboot.
     has_deferred_syncs: bool,
     is_closed: bool,
 }
@@ -462,7 +462,9 @@ impl PositionRecorder {
 
     fn record_positions(&self) -> io::Result<()> {
         let mut file = lock(&self.file);
-        if !file.has_deferred_syncs && self.shared.config().1.sync() != SyncMode::Always {
+        let defers_syncs = self.shared.config().1.sync() != SyncMode::Always
+            || self.shared.pool_positions.has_deferred_syncs();
+        if defers_syncs && !file.has_deferred_syncs {
             file.has_deferred_syncs = true;
             // The next update then rewrites `eagle.boot`.
             file.file = None;

@@ -4,7 +4,7 @@
 
 use std::sync::{
     Mutex, PoisonError,
-    atomic::{AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
 use eagle_pmem::{LogTail, RecoveredTail};
@@ -45,6 +45,8 @@ pub struct PoolPositions {
     cells: Box<[PositionCell]>,
     /// The number of pools that are short of space.
     short_of_space: AtomicUsize,
+    /// A client has asked for replies that do not wait for a sync.
+    has_deferred_syncs: AtomicBool,
 }
 
 impl PoolPositions {
@@ -75,6 +77,16 @@ impl PoolPositions {
     /// Whether some pool has little space left.
     pub(crate) fn is_any_short_of_space(&self) -> bool {
         self.short_of_space.load(Ordering::Relaxed) > 0
+    }
+
+    /// Records that replies may precede their sync, whatever `sync` is.
+    pub(crate) fn report_deferred_syncs(&self) {
+        self.has_deferred_syncs.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that was reported since startup.
+    pub(crate) fn has_deferred_syncs(&self) -> bool {
+        self.has_deferred_syncs.load(Ordering::Relaxed)
     }
 
     /// The positions by shard. `None` while any core is still recovering its pool.

@@ -56,3 +56,14 @@ fn a_damaged_primary_yields_to_the_sound_replicas() {
     group.wait_for_replicas(2);
     group.wait_for_reply(primary, "GET account", "balance=1000");
 }
+
+#[test]
+fn a_weaker_durability_of_one_client_is_recorded() {
+    // A power failure may take its writes from this node, although the replicas have them.
+    let group = TestGroup::formed(&["--sync", "always"]);
+    let (primary, reply) = group.on_primary("CLIENT DURABILITY everysec");
+    assert_eq!(reply, "OK");
+    let path = group.dirs[primary].path().join("eagle.boot");
+    let read = || fs::read_to_string(&path).ok().filter(|record| record.ends_with(" 2\n"));
+    group.wait_for("the record of deferred syncs", read);
+}
