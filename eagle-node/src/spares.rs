@@ -17,6 +17,8 @@ pub(crate) trait Reusable: Default {
 pub(crate) struct SparePool<T> {
     spares: Vec<(Box<T>, usize)>,
     bytes: usize,
+    /// So many of the first spares were not taken since [`SparePool::release_unused`].
+    unused: usize,
     pub(crate) bytes_max: usize,
 }
 
@@ -28,12 +30,18 @@ impl<T> Default for SparePool<T> {
 
 impl<T> SparePool<T> {
     pub(crate) const fn new(bytes_max: usize) -> Self {
-        Self { spares: Vec::new(), bytes: 0, bytes_max }
+        Self { spares: Vec::new(), bytes: 0, unused: 0, bytes_max }
     }
 
     /// Frees all.
     pub(crate) fn release(&mut self) {
         *self = Self::new(self.bytes_max);
+    }
+
+    /// Frees those that were not needed since the last call.
+    pub(crate) fn release_unused(&mut self) {
+        self.bytes -= self.spares.drain(..self.unused).map(|(_, bytes)| bytes).sum::<usize>();
+        self.unused = self.spares.len();
     }
 }
 
@@ -43,6 +51,7 @@ impl<T: Reusable> SparePool<T> {
     pub(crate) fn take(&mut self) -> Box<T> {
         let (spare, bytes) = self.spares.pop().unwrap_or_default();
         self.bytes -= bytes;
+        self.unused = self.unused.min(self.spares.len());
         spare
     }
 
@@ -53,6 +62,32 @@ impl<T: Reusable> SparePool<T> {
         if bytes <= T::RETAINED_BYTES_MAX && self.bytes + bytes <= self.bytes_max {
             self.bytes += bytes;
             self.spares.push((used, bytes));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Reusable for u8 {
+        fn clear(&mut self) {}
+
+        fn memory(&self) -> usize {
+            0
+        }
+    }
+
+    #[test]
+    fn only_the_spares_that_are_used_stay() {
+        // Ten arrive, of which three are then needed at a time.
+        let mut pool = SparePool::<u8>::default();
+        (0..10).for_each(|nth| pool.recycle(Box::new(nth)));
+        for left in [10, 3, 3] {
+            let taken = [(); 3].map(|()| pool.take());
+            taken.into_iter().for_each(|spare| pool.recycle(spare));
+            pool.release_unused();
+            assert_eq!((pool.spares.len(), pool.bytes), (left, left));
         }
     }
 }

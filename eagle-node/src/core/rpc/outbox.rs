@@ -39,9 +39,14 @@ thread_local! {
         const { RefCell::new(SparePool::new(SPARE_BYTES_MAX)) };
 }
 
-/// Sets how much this thread retains from now on, up to the usual maximum.
+/// Sets how much this thread retains from now on, up to the usual maximum, and frees what it has
+/// not needed since the last call. A thread that receives more messages than it sends would
+/// otherwise always retain the maximum.
 pub(crate) fn limit_spares(bytes: u64) {
-    SPARES.with_borrow_mut(|spares| spares.bytes_max = bytes.min(SPARE_BYTES_MAX as u64) as usize);
+    SPARES.with_borrow_mut(|spares| {
+        spares.bytes_max = bytes.min(SPARE_BYTES_MAX as u64) as usize;
+        spares.release_unused();
+    });
 }
 
 /// Retains a consumed message, to reuse its buffers.
