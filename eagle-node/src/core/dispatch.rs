@@ -18,7 +18,7 @@ mod incoming;
 pub(crate) mod internal;
 mod node_command;
 pub(crate) mod paths;
-pub(crate) mod route;
+mod route;
 pub(crate) mod streamed_value;
 mod timing;
 

@@ -82,3 +82,33 @@ fn a_script_uses_only_keys_that_have_not_migrated() {
     assert_eq!(fixture.call(clients[0], "DBSIZE"), ":2\r\n");
     assert_eq!(fixture.requests_in_flight(), 0);
 }
+
+#[test]
+fn a_multi_step_call_uses_only_keys_that_have_not_migrated() {
+    // The result is the same on each core. Keys that a pattern names may be missing.
+    let mut fixture = TestNode::clustered(3, &[]);
+    let clients = [0, 1, 2].map(|core| fixture.connect(core));
+    assert_eq!(fixture.call(clients[0], "MSET b 1 {b}to 1"), "+OK\r\n");
+    assert_eq!(fixture.call(clients[0], "SADD {b}set 1"), ":1\r\n");
+    let [from, to] = [1, 2].map(|byte| NodeId::new([byte; 20]));
+    let entry = TopologyEntry::SlotMigrating { slot: SlotNumber(SlotId::of(b"b")), from, to };
+    fixture.apply_entry(entry).expect("this node owns the slot");
+    fixture.tick();
+    for client in clients {
+        for (call, key, start) in [
+            ("COPY {b}set {b}to REPLACE", "{b}set", ":1\r\n"),
+            ("COPY {b}set {b}to REPLACE", "{b}to", ":1\r\n"),
+            ("SORT {b}set BY {b}w*", "{b}set", "*1\r\n"),
+            ("SORT {b}set BY {b}w* STORE {b}to", "{b}to", ":1\r\n"),
+            ("SRANDMEMBER {b}set -1025", "{b}set", "*1025\r\n"),
+        ] {
+            let eval = format!("EVAL return(redis.call(unpack(ARGV))) 1 b {call}");
+            let reply = fixture.call(client, &eval);
+            assert!(reply.starts_with(start), "{call}: {reply}");
+            let reply = fixture.call(client, &eval.replace(key, "{b}moved"));
+            assert!(reply.contains("non local key"), "{call}: {reply}");
+        }
+    }
+    assert_eq!(fixture.call(clients[0], "DBSIZE"), ":3\r\n");
+    assert_eq!(fixture.requests_in_flight(), 0);
+}

@@ -154,7 +154,9 @@ impl Core {
 pub(crate) fn uses_migrated_key(core: &Core, meta: &RequestMeta, args: Args<'_>) -> bool {
     meta.has_unchecked_keys && {
         let keys = command_keys(meta.spec, args);
-        core.redirect_for_keys(meta.spec, &keys, meta.slot_check).is_some()
+        // The step that checks for a multi-step write only reads, but is refused like a write.
+        let spec = if meta.is_step_of_write { DEL } else { meta.spec };
+        core.redirect_for_keys(spec, &keys, meta.slot_check).is_some()
     }
 }
 

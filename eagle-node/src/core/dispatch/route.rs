@@ -51,7 +51,7 @@ fn reads_in_rounds(core: &Core, spec: &CommandSpec) -> bool {
 
 /// Whether a command whose keys are on one shard is certain to be one request to that shard.
 #[inline]
-pub(crate) fn is_one_step(spec: &CommandSpec, args: Args<'_>) -> bool {
+fn is_one_step(spec: &CommandSpec, args: Args<'_>) -> bool {
     match spec.route {
         CommandRoute::Keys(MultiKeyPlan::Copy) => false,
         CommandRoute::Keys(MultiKeyPlan::RandomFields) => {

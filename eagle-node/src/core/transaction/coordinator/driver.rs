@@ -150,6 +150,7 @@ impl<'h> CommandSteps<'_, 'h> {
         ];
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));
         meta.is_step_of_write = meta.spec.writes();
+        meta.has_unchecked_keys = false;
         meta.is_partial_write = spec.writes() && !writes_in_one_step(meta.spec);
         meta.no_touch |= meta.is_auxiliary && !fetches_values(spec);
         (meta.spec, meta.db, meta.first_key) = (spec, self.db, hashes.first().copied());
@@ -184,6 +185,16 @@ impl<'h> CommandSteps<'_, 'h> {
             self.send_to(*to, spec, args.with_ranges(&part.ranges), &part.hashes);
         }
         self.buffers.split = split;
+    }
+
+    /// Sends a step that fails if one of the command's keys may have migrated. No other step is
+    /// checked, since it may name other keys, or follow a write.
+    fn send_key_check(&mut self, locked: &StepContext) {
+        self.send_split(data::EXISTS);
+        let mut exchange = locked.exchange();
+        for (_, meta, _) in &mut exchange.requests {
+            meta.has_unchecked_keys = true;
+        }
     }
 
     /// Sends the whole command to one of the held shards, which reads the others in place. Its
@@ -341,6 +352,10 @@ impl RunningCommand {
             let (transport, db) = (StepTransport::Messages(&locked), meta.db);
             let buffers = &mut CommandBuffers::default();
             let mut steps = CommandSteps { context, keys, db, transport, buffers, sent: 0 };
+            if meta.has_unchecked_keys {
+                steps.send_key_check(&locked);
+                steps.responses().await;
+            }
             commands::run_locked(&mut steps, &locked).await
         });
         Self { context, future }

@@ -17,10 +17,7 @@ use crate::{
             redirect::{self, SlotRedirect},
         },
         connection::Session,
-        dispatch::{
-            context::{DecodedRequest, DispatchFlow},
-            route::is_one_step,
-        },
+        dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::{errors::ReplyOrigin, timing::CommandCost},
         rpc::merge::encode_error,
         transaction::{
@@ -182,19 +179,17 @@ impl Core {
             let is_too_late = script.started_during_freeze
                 && first_declared.map(SlotId::of) != Some(slot)
                 && self.is_slot_frozen(slot);
-            // Only the slot's core knows its keys, once it has fetched their records.
+            // Only the slot's core knows its keys, once it has fetched their records. `MIGRATE`,
+            // which no shard runs, accepts missing keys.
             script.has_unchecked_keys = is_migrating
                 && matches!(spec.run, CommandRunner::Shard(_))
-                && is_one_step(spec, args)
                 && keys.iter().all(|key| SlotId::of(key) == slot);
             let redirect = match script.has_unchecked_keys {
                 true => self.redirect_for_slot(spec, slot, std::iter::empty(), slot_check),
                 false => self.redirect_for_keys(spec, &keys, slot_check),
             };
-            let can_check =
-                !is_migrating || script.has_unchecked_keys || self.core_of_slot(slot) == self.id;
             match redirect {
-                None if can_check && !is_too_late => {}
+                None if !is_too_late => {}
                 // If this primary's lease (its right to serve) expires in the middle of a script,
                 // that must not leave it half done.
                 Some(SlotRedirect::ClusterDown | SlotRedirect::ReadOnly)
