@@ -168,6 +168,23 @@ mod tests {
     }
 
     #[test]
+    fn a_transaction_pauses_although_a_write_waits_for_its_locks() {
+        // That write cannot finish first. The pause must still be in effect after the reply.
+        let mut fixture = TestNode::new(2, Config::default());
+        let (operator, writer) = (fixture.connect(0), fixture.connect(0));
+        for request in ["MULTI", "MSET a 1 b 1", "CLIENT PAUSE 100000 WRITE"] {
+            fixture.call(operator, request);
+        }
+        fixture.call_nowait(operator, "EXEC");
+        assert_eq!(fixture.call(writer, "RENAME a b"), "");
+        fixture.advance(1000);
+        fixture.tick();
+        assert_eq!(fixture.read(operator), "*2\r\n+OK\r\n+OK\r\n");
+        assert_eq!(fixture.read(writer), "+OK\r\n");
+        assert_eq!(fixture.call(writer, "SET a 2"), "");
+    }
+
+    #[test]
     fn pause_all_blocks_everything_until_it_expires() {
         // ALL is the default and also blocks UNPAUSE. A second, shorter pause does not shorten the
         // first.

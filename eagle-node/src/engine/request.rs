@@ -143,6 +143,8 @@ pub struct RequestMeta {
     pub blocks_again: bool,
     /// It will be offloaded, so it waits in the lock table as a request for locks does.
     pub will_lock: bool,
+    /// For a node command: its transaction has locked keys, for which other clients may wait.
+    pub holds_locks: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
     pub tracks_reads: bool,
     /// On whose behalf it runs.
@@ -203,6 +205,7 @@ impl RequestMeta {
             locks_again: false,
             blocks_again: false,
             will_lock: false,
+            holds_locks: false,
             tracks_reads: false,
             durability: DurabilityLevel::Written,
             slot_check: SlotCheck::Unchecked,

@@ -10,7 +10,8 @@
 //! sent. The core acknowledges the pause once it is *quiescent*: all commands that its clients
 //! started have finished, on other shards too. From then on no shard changes, except through
 //! commands of clients that have disconnected. No command is suspended halfway, so reads continue.
-//! Expired keys are hidden but not removed.
+//! Expired keys are hidden but not removed. A transaction that requests a pause while it holds
+//! locks waits only for a limited time, and the writes that wait for its locks run after it.
 //!
 //! A pause ends at its timeout, by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except
 //! those of clients that have disconnected ([`crate::core::blocked::unblock`]). At shutdown,
@@ -82,7 +83,7 @@ impl Core {
         let has_paused = |session: &Session| {
             let is_own =
                 |request: &ReportRequest| (request.from, request.conn) == (self.id, session.conn);
-            self.ongoing.pause.quiescence_waiters.iter().any(is_own)
+            self.ongoing.pause.quiescence_waiters.iter().any(|(request, _)| is_own(request))
         };
         let is_done = |session: &Session| {
             let waits = session.is_command_blocked
@@ -100,14 +101,19 @@ impl Core {
 
     /// Acknowledges the pause once this core is quiescent. The pause fails if a busy script may
     /// still write.
-    pub(crate) fn acknowledge_pause(&mut self) {
+    pub(crate) fn acknowledge_pause(&mut self, now: TurnTime) {
         let is_paused = self.ongoing.pause.mode().is_some();
         let waits = is_paused && !self.engine.draining && !self.has_finished_writes();
         if waits && !self.has_busy_writer() {
+            let waiters = &mut self.ongoing.pause.quiescence_waiters;
+            let overdue: Vec<_> = waiters.extract_if(.., |(_, us)| *us <= now.mono_us).collect();
+            for (request, _) in overdue {
+                self.send_report(request, ReportPayload::Done);
+            }
             return;
         }
         self.ongoing.pause.is_quiescent = is_paused && !waits;
-        for request in std::mem::take(&mut self.ongoing.pause.quiescence_waiters) {
+        for (request, _) in std::mem::take(&mut self.ongoing.pause.quiescence_waiters) {
             let payload = if waits { ReportPayload::ScriptBusy } else { ReportPayload::Done };
             self.send_report(request, payload);
         }
@@ -174,7 +180,7 @@ impl Core {
     /// out.
     pub(crate) fn poll_pause(&mut self, now: TurnTime) {
         if !self.ongoing.pause.quiescence_waiters.is_empty() {
-            self.acknowledge_pause();
+            self.acknowledge_pause(now);
             self.drain_local_messages(now);
         }
         self.update_final_snapshot_pause(now);

@@ -4,6 +4,10 @@ use eagle_shard::spec::{ChannelArgs, CommandGroup, CommandRunner, CommandSpec, K
 
 use crate::{core::rpc::link::ReportRequest, origin::TurnTime};
 
+/// How long a transaction that holds locks waits for quiescence, in microseconds. Writes that wait
+/// for those locks can only finish after it.
+const LOCK_HOLDER_WAIT_US_MAX: u64 = 1_000_000;
+
 /// Which commands are paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PauseMode {
@@ -37,8 +41,8 @@ pub struct PauseState {
     pub(super) pauses: Vec<(PausePurpose, PauseMode, u64)>,
     /// The widest active pause, which is checked before each command.
     pub(super) mode: Option<PauseMode>,
-    /// Clients that wait until this core is quiescent.
-    pub(crate) quiescence_waiters: Vec<ReportRequest>,
+    /// Clients that wait until this core is quiescent, and their deadlines.
+    pub(super) quiescence_waiters: Vec<(ReportRequest, u64)>,
     /// All commands started before the pause have finished, and the pause was acknowledged.
     pub(super) is_quiescent: bool,
     /// This core is counted as quiescent for the final snapshot.
@@ -57,9 +61,22 @@ impl PauseState {
         self.mode
     }
 
-    /// When the first pause times out, in monotonic microseconds.
+    /// When the first pause or wait for quiescence times out, in monotonic microseconds.
     pub(crate) fn next_deadline_us(&self) -> Option<u64> {
-        self.pauses.iter().map(|(.., until_us)| *until_us).min().filter(|us| *us < u64::MAX)
+        let pauses = self.pauses.iter().map(|(.., until_us)| *until_us);
+        let waiters = self.quiescence_waiters.iter().map(|(_, deadline_us)| *deadline_us);
+        pauses.chain(waiters).min().filter(|us| *us < u64::MAX)
+    }
+
+    /// Adds a client that waits until this core is quiescent.
+    pub(crate) fn add_quiescence_waiter(
+        &mut self,
+        request: ReportRequest,
+        holds_locks: bool,
+        now: TurnTime,
+    ) {
+        let wait_us = if holds_locks { LOCK_HOLDER_WAIT_US_MAX } else { u64::MAX };
+        self.quiescence_waiters.push((request, now.mono_us.saturating_add(wait_us)));
     }
 
     /// Whether commands are paused for this purpose.

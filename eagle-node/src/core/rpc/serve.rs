@@ -418,8 +418,8 @@ impl Core {
                 self.publish_in_order(kind, (args, request.published.clone()), waiter);
             }
             ReportPayload::WhenQuiescent => {
-                self.ongoing.pause.quiescence_waiters.push(waiter);
-                self.acknowledge_pause();
+                self.ongoing.pause.add_quiescence_waiter(waiter, request.meta.holds_locks, now);
+                self.acknowledge_pause(now);
             }
             ReportPayload::WhenKilled { count, victims } => {
                 let killed = (count, victims, request.meta.scope.is_locked());

@@ -300,7 +300,8 @@ impl Core {
         context: &RequestContext<'_>,
         merge_arg: i64,
     ) -> DispatchFlow {
-        let context = context.in_scope(session.scope());
+        let mut context = context.in_scope(session.scope());
+        context.meta.holds_locks = session.holds_transaction_locks();
         let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, true);
         self.ongoing.fan_outs[fan_out as usize].merge_arg = merge_arg;
         self.request_reports(fan_out);
