@@ -368,6 +368,22 @@ fn a_failed_sync_is_final_under_every_mode() {
 }
 
 #[test]
+fn a_failed_sync_closes_the_client_of_a_running_script() {
+    // The script has read the unsynced write, so its reply could never be sent.
+    let mut sim = sim_node(8, 1, SyncMode::Always, 1);
+    let (writer, reader) = (sim.connect(0), sim.connect(0));
+    assert_eq!(sim.request(writer, &["SET", "k", "old"]), ok());
+    sim.syncs_stalled = vec![true];
+    sim.send(writer, &encode(&[b"SET", b"k", b"new"]));
+    (0..400).for_each(|_| sim.step());
+    let source = b"local v = redis.call('GET', KEYS[1]) for i = 1, 1e6 do end return v";
+    sim.deliver_in_turn(reader, &encode(&[b"EVAL_RO", source, b"1", b"k"]));
+    assert!(sim.fail_io(0, StorageOpKind::Sync, 5));
+    assert!(sim.run_until(400, |sim| sim.connection(reader).closed));
+    assert!(sim.connection(reader).received.is_empty());
+}
+
+#[test]
 fn waitaof_waits_until_earlier_writes_are_synced() {
     // In every mode, WAITAOF replies only once the value survives a power loss. If syncs never
     // complete, it reports 0 at its timeout, or blocks if it has none.

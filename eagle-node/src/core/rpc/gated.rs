@@ -191,7 +191,10 @@ impl Core {
             .filter(|session| {
                 // While a script runs, its client's earlier replies are stored there.
                 let outer = session.script.as_ref().map(|script| &script.client_replies);
+                // Its own reply only gets its gate when it ends.
+                let own = session.script.as_ref().and_then(|script| script.durable_position);
                 session.replies.awaits_durability(watermarks)
+                    || own.is_some_and(|position| !watermarks.covers(position))
                     || outer.is_some_and(|all| all.awaits_durability(watermarks))
             })
             .map(|session| session.conn)

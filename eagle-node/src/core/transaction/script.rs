@@ -142,7 +142,7 @@ pub struct ScriptRun {
     pub(crate) has_unchecked_keys: bool,
     /// How far the log must be durable before its reply is sent, inherited from the replies to its
     /// calls.
-    durable_position: Option<DurablePosition>,
+    pub(crate) durable_position: Option<DurablePosition>,
     /// A call that could not start yet.
     pending_call: Option<OwnedArgs>,
     /// Its timer, if it did not finish in the turn in which it started.
