@@ -21,6 +21,7 @@ use crate::{
     call::Call,
     command::{
         args::{self, OptionParser, is_keyword},
+        effect::EffectBuffer,
         entries::OwnedItem,
         find_spec, first_key_at,
         internal::sources,
@@ -31,10 +32,10 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ValueReads, WorkBound,
+        MultiKeyPlan, ReplEffect, ValueReads, WorkBound,
     },
     tiering::PlannedValue,
-    value::{self, RankBound},
+    value::{self, CollectionView, RankBound},
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
@@ -146,6 +147,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "zremrangebylex",
         work: WorkBound::RemovalCursor(|it, call| slice_removal(it, call, RangeKind::Lex)),
+        repl_effect: ReplEffect::Recorded,
         syntax: "key min max",
         arity: 4,
         flags: CommandFlags::WRITE,
@@ -564,15 +566,37 @@ fn remove_range(shard: &mut Shard, call: &mut Call<'_>, by: RangeKind) -> Result
         call.reply.integer(0);
         return Ok(());
     };
-    let set = ZsetSource::Local(shard.entries(&value::SORTED_SET, found)?);
-    let ranks = range.ranks(&set, false);
+    let set = shard.entries(&value::SORTED_SET, found)?;
+    let ranks = range.ranks(&ZsetSource::Local(set), false);
     let count = ranks.len();
     if count > 0 {
+        let effect = (by == RangeKind::Lex && shard.wants_effects())
+            .then(|| lex_removal_effect(call, set, &ranks));
         super::pop::discard_ranks(shard, call, (key, found), ranks)?;
+        if let Some(effect) = effect {
+            shard.record_effect(effect);
+        }
         shard.notify_removal(call.db, key, by.removal_event());
     }
     call.reply.integer(count as i64);
     Ok(())
+}
+
+/// The effect of a `ZREMRANGEBYLEX` that is about to remove these ranks. With unequal scores, they
+/// depend on the encoding of the set, which may differ on a replica.
+fn lex_removal_effect(
+    call: &Call<'_>,
+    set: CollectionView<'_>,
+    ranks: &Range<usize>,
+) -> EffectBuffer {
+    let mut effect = EffectBuffer::default();
+    if set.has_equal_scores() {
+        effect.add_verbatim(call.spec, call.args);
+    } else {
+        let (first, last) = (ranks.start.to_string(), (ranks.end - 1).to_string());
+        effect.add(&[b"ZREMRANGEBYRANK", &call.args[1], first.as_bytes(), last.as_bytes()]);
+    }
+    effect
 }
 
 /// The planner of a command that returns or stores a range.

@@ -240,6 +240,20 @@ impl<'a> CollectionView<'a> {
         tree.rank(TreeProbe { key, compare: &compare })
     }
 
+    /// Whether all members of a sorted set have the same score. It reads no element record.
+    pub(crate) fn has_equal_scores(&self) -> bool {
+        if let CollectionRepr::Large(elements, _) = self.repr() {
+            let key_at = |rank| elements.ordered_index().iter_from(rank).next().map(|it| it.key);
+            return key_at(0) == key_at(self.len().saturating_sub(1));
+        }
+        let (mut first, mut last) = (None, None);
+        self.for_each(|(_, score)| {
+            last = Some(score_key(decode_score(score)));
+            first = first.or(last);
+        });
+        first == last
+    }
+
     /// The key of the element that holds a rank, in a large collection that is all in memory.
     pub(crate) fn resident_key_at(&self, rank: usize) -> Option<&'a [u8]> {
         let CollectionRepr::Large(elements, log) = self.repr() else { return None };

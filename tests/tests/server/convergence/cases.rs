@@ -256,6 +256,21 @@ fn a_large_stream_keeps_pending_entries_from_before_an_xsetid() {
 }
 
 #[test]
+fn zremrangebylex_removes_the_same_members_in_each_encoding() {
+    // A set that has shrunk stays large on the primary, but a full sync packs it.
+    let (primary, replica) = (eagledb(1, "none"), eagledb(2, "none"));
+    for (key, step) in [("equal", 0), ("unequal", 1)] {
+        let members: Vec<_> = (1000..1300).map(|it| format!("{} {it}", it * step)).collect();
+        send_command(&primary, &format!("ZADD {key} {}", members.join(" ")));
+        assert_eq!(send_command(&primary, &format!("ZREMRANGEBYRANK {key} 10 -1")), "290");
+    }
+    replicate(&replica, &primary);
+    catch_up(&primary, &replica);
+    pipeline(&primary, &["ZREMRANGEBYLEX equal - [1005", "ZREMRANGEBYLEX unequal - [1005"]);
+    assert_converges(&primary, &replica);
+}
+
+#[test]
 fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
     // The replica has seen no search for longer than that time. It still drops the index
     // eventually.
