@@ -459,7 +459,10 @@ fn write_superblocks(
 /// of the directory has the paths of the original, and by seed, because that start may have missed
 /// existing pools.
 fn unused_pools(dir: &Path, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, StartError> {
-    let list = on_file(&dir.join(CREATING_MARKER), file_ops::read)?.unwrap_or_default();
+    // An interrupted resharding may leave two pools of a shard, which `find_in_dirs` refuses.
+    let Some(list) = on_file(&dir.join(CREATING_MARKER), file_ops::read)? else {
+        return Ok(Vec::new());
+    };
     let is_listed = |path: &PathBuf| {
         let mut listed = list.split(|byte| *byte == 0).map(OsStr::from_bytes).map(Path::new);
         listed.any(|listed| listed.file_name() == path.file_name())

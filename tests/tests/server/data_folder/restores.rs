@@ -271,3 +271,16 @@ fn a_copy_does_not_finish_the_resharding_of_its_original() {
     assert!(super::try_start(&copy, &options).is_none());
     assert_eq!(files_in(copy.path(), "eagle.dealt").len(), 1);
 }
+
+#[test]
+fn a_start_finishes_a_resharding_into_another_folder() {
+    // The new pool has its final name, and the old one is not removed yet.
+    let folder = new_folder();
+    let server = start(&folder, &["--shards", "1"]);
+    assert_eq!(call(&server, "SET key friday"), "OK");
+    stop(server);
+    run_in(&folder, "mkdir a; cp shard-00.pool a");
+    run_in(&folder, r#"printf '%s\n' "-$0/shard-00.pool" "+$0/a/shard-00.pool" >eagle.dealt"#);
+    let server = start(&folder, &["--shards", "1", "--pool-dirs", "a"]);
+    assert_eq!(call(&server, "GET key"), "friday");
+}
