@@ -72,11 +72,14 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
     core.shared().integrity.may_stop_unsaved.store(no_save || force, Ordering::Release);
-    let saves_by_default = !core.config().save.is_empty() || core.shared().needs_rescue_snapshot();
+    let needs_rescue = core.shared().needs_rescue_snapshot();
+    let saves_by_default = !core.config().save.is_empty() || needs_rescue;
     // As in Redis, partly loaded data is never saved: it would replace the file that is loading.
     let wants_snapshot =
         (save || !no_save && saves_by_default) && !core.shared().loading.is_loading();
-    if wants_snapshot && !(force && core.engine.has_storage_failed()) {
+    // After a disk error, only a rescue can succeed.
+    let would_fail = core.engine.has_storage_failed() && !needs_rescue;
+    if wants_snapshot && !(force && would_fail) {
         // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
     }

@@ -167,3 +167,18 @@ fn the_cluster_state_is_reopened_in_its_first_folder() {
     wait_until("a change", || node.call("CLUSTER ADDSLOTS 2").is_ok());
     assert!(trial.plan.has_fired() && fs::metadata(node.path("nodes.conf")).is_err());
 }
+
+#[test]
+fn a_forced_shutdown_saves_the_data_of_a_failed_and_deleted_pool() {
+    // FORCE ignores a failure of the snapshot, but does not skip it.
+    let trial = Trial::new(None);
+    let mut node = trial.filled_node(0, "--shards 1");
+    node.call("DEBUG STORAGE FAIL-SYNC 5").unwrap();
+    node.call(&format!("CLIENT DURABILITY always; {WRITE}")).unwrap_err();
+    fs::remove_file(node.path("data/shard-00.pool")).unwrap();
+    wait_until("the warning", || node.log().contains("was deleted, moved or replaced"));
+    node.call("SHUTDOWN FORCE").unwrap_err();
+    assert_eq!(node.await_exit().code(), Some(1));
+    node.restart();
+    assert_eq!(node.call("HGET node0:7 n").unwrap(), "7");
+}
