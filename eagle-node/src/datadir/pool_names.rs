@@ -56,10 +56,9 @@ impl PoolName {
 }
 
 /// Publishes whether any pool is unlinked, and returns whether that has changed. An error changes
-/// nothing.
-pub(crate) fn check(pools: &[PoolName], shared: &SharedState) -> bool {
-    let (mut has_error, config) = (false, shared.config().1);
-    let dir = Path::new(&config.dir);
+/// nothing. `dir` is the node's directory at its start, as in the paths of the pools.
+pub(crate) fn check(pools: &[PoolName], dir: &Path, shared: &SharedState) -> bool {
+    let mut has_error = false;
     let unlinked = pools
         .iter()
         .find(|pool| pool.has_left(dir).inspect_err(|_| has_error = true).unwrap_or(false));

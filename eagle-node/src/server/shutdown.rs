@@ -325,7 +325,8 @@ impl ServerNode {
     }
 
     fn check_pool_names(&self) {
-        if self.pools.iter().any(|pools| pool_names::check(&pools.names, &self.handles.shared)) {
+        let shared = &self.handles.shared;
+        if self.pools.iter().any(|pools| pool_names::check(&pools.names, pools.dir(), shared)) {
             self.waker.wake_all();
         }
     }

@@ -284,3 +284,16 @@ fn a_start_finishes_a_resharding_into_another_folder() {
     let server = start(&folder, &["--shards", "1", "--pool-dirs", "a"]);
     assert_eq!(call(&server, "GET key"), "friday");
 }
+
+#[test]
+fn config_set_dir_may_name_a_renamed_folder() {
+    // If the pools counted as unlinked, writes would fail, and the stop would take a snapshot.
+    let (folder, moved) = (new_folder(), new_folder());
+    let server = start(&folder, &["--enable-protected-configs", "yes"]);
+    fs::rename(folder.path(), moved.path()).expect("a folder");
+    assert_eq!(call(&server, &format!("CONFIG SET dir {}", moved.path().display())), "OK");
+    assert_eq!(call(&server, "SET a 1"), "OK");
+    stop(server);
+    assert!(fs::metadata(moved.path().join("dump.rdb")).is_err());
+    assert_eq!(call(&start(&moved, &[]), "GET a"), "1");
+}
