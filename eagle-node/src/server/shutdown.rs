@@ -353,8 +353,12 @@ impl ServerNode {
 
     /// Schedules a final snapshot. The node shuts down after it, or at once on a later SIGINT.
     fn schedule_final_snapshot(&self, progress: &ShutdownProgress) -> bool {
+        let shared = &self.handles.shared;
+        // A rescue must begin after the deletion is noticed, because writes continue until then.
+        let is_outdated =
+            shared.needs_rescue_snapshot() && shared.snapshots.final_relies_on_pools();
         let is_wanted = progress.deadline.is_none()
-            && !self.handles.shared.snapshots.is_shutting_down()
+            && (is_outdated || !shared.snapshots.is_shutting_down())
             && !self.handles.shared.loading.is_loading();
         if is_wanted {
             self.cancel_snapshot();

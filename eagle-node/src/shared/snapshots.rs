@@ -29,6 +29,8 @@ pub struct SnapshotState {
     is_shutting_down: AtomicBool,
     /// The snapshot in progress is the final one.
     is_writing_final: AtomicBool,
+    /// A pool was known to be unlinked when the final snapshot began.
+    is_final_a_rescue: AtomicBool,
     /// The *pause holder*: an ID of the client connection (or `NODE_HOLDER`) that wants the final
     /// snapshot. Cores pause writes for it, because only that snapshot will remain. 0 for none.
     pause_holder: AtomicU64,
@@ -219,7 +221,8 @@ impl SnapshotState {
     }
 
     /// Marks the snapshot that has just started as the final one.
-    pub fn begin_final(&self) {
+    pub fn begin_final(&self, has_unlinked_pool: bool) {
+        self.is_final_a_rescue.store(has_unlinked_pool, Ordering::Relaxed);
         self.is_shutting_down.store(true, Ordering::Relaxed);
         self.is_writing_final.store(true, Ordering::Release);
     }
@@ -244,6 +247,11 @@ impl SnapshotState {
             && !self.is_writing_final()
             && self.is_shutting_down()
             && !self.has_failed()
+    }
+
+    /// Whether it is on disk, and has left later writes to the pools.
+    pub(crate) fn final_relies_on_pools(&self) -> bool {
+        self.has_saved_final() && !self.is_final_a_rescue.load(Ordering::Relaxed)
     }
 
     /// Cancels the shutdown.

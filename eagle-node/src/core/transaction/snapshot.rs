@@ -121,7 +121,7 @@ impl Core {
             return session.reply_error("ERR Background save already in progress");
         };
         if is_final {
-            snapshots.begin_final();
+            snapshots.begin_final(self.shared.integrity.has_unlinked_pool());
         }
         let kind = self.snapshot_transaction(PendingSnapshot { number, after });
         let fan_out = self.begin_fan_out(session, context, kind, 0, true);
@@ -155,7 +155,7 @@ impl Core {
             let after = AfterSnapshot::ShutDown { mode: ShutdownMode::Orderly, is_forced: false };
             let is_final = snapshots.take_final();
             if is_final {
-                snapshots.begin_final();
+                snapshots.begin_final(self.shared.integrity.has_unlinked_pool());
             }
             (number, if is_final { after } else { AfterSnapshot::NoAction })
         };

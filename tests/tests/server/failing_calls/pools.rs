@@ -4,6 +4,7 @@ use std::fs;
 
 use eagle_tests::{
     failing_call::{CallFault, CallPlan},
+    raw_client::RawClient,
     wait::wait_until,
 };
 
@@ -181,4 +182,21 @@ fn a_forced_shutdown_saves_the_data_of_a_failed_and_deleted_pool() {
     assert_eq!(node.await_exit().code(), Some(1));
     node.restart();
     assert_eq!(node.call("HGET node0:7 n").unwrap(), "7");
+}
+
+#[test]
+fn a_shutdown_right_after_a_deletion_keeps_the_writes_during_its_snapshot() {
+    // The snapshot for the save points usually begins before the deletion is noticed.
+    let trial = Trial::new(None);
+    let mut node = trial.filled_node(0, "--shards 1 --save 900 1");
+    let mut client = RawClient::connect(([127, 0, 0, 1], node.port).into());
+    let mut acknowledged = node.call("INCR count").unwrap();
+    fs::remove_file(node.path("data/shard-00.pool")).unwrap();
+    client.write(b"SHUTDOWN\r\n").unwrap();
+    while let Ok(count) = node.call("INCR count") {
+        acknowledged = count;
+    }
+    assert!(node.await_exit().success());
+    node.restart();
+    assert_eq!(node.call("GET count").unwrap(), acknowledged);
 }
