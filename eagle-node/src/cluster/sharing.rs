@@ -25,11 +25,7 @@ use crate::{
     acl::{Acl, AclUser, DEFAULT_USER, NODE_USER, SetUserError, login::LateChange},
     config::{Config, set::ConfigSetError, users},
     core::jobs::{ClusterChange, NodeRequests, SharedChange},
-    import::files::unix_ms,
-    shared::{
-        SharedState,
-        cluster::{ClusterView, NodeLink},
-    },
+    shared::{SharedState, cluster::ClusterView},
     topology::{
         NodeId, SharedUser, SharedUsers, Topology, TopologyEntry, TopologyError, TopologyProposal,
         decode_bytes, encode_bytes,
@@ -193,14 +189,11 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
         nodes = unconfirmed;
         let Some(view) = shared.cluster.view() else { return true };
         // A stalled or partitioned primary accepts writes with the old users, until its lease ends.
+        // Its earlier silence does not count, because it may have reached the leader meanwhile.
         nodes.retain(|node| {
             let announced_ms = view.topology.announced_timeout_ms(*node);
             let timeout_ms = own_timeout_ms.max(announced_ms.unwrap_or_default());
-            let is_recent = |link: &NodeLink| {
-                link.overdue_ms < timeout_ms || unix_ms().abs_diff(link.since_unix_ms) < timeout_ms
-            };
             start.elapsed() < Duration::from_millis(timeout_ms)
-                && view.links.get(node).is_some_and(is_recent)
                 && !view.topology.slots_of(*node).is_empty()
         });
         if nodes.is_empty() || is_script {

@@ -121,14 +121,11 @@ impl ClusterThread {
     pub(super) fn link_to(&self, node: &TopologyNode) -> NodeLink {
         let status = self.control_plane.status_of(node.id).unwrap_or_default();
         let (now_ms, silence_ms) = (unix_ms(), self.silence_ms(node.id));
-        // This node knows of no silence before its start.
-        let known_silence_ms = silence_ms.unwrap_or(self.ticks * TICK_MS);
         let mut link = NodeLink {
             no_failover: status.no_failover,
             replication_offset: status.replication_offset,
             is_unhealthy: status.health != ServiceHealth::Healthy,
             last_seen_unix_ms: silence_ms.map_or(0, |ms| now_ms.saturating_sub(ms)),
-            overdue_ms: known_silence_ms.saturating_sub(BROADCAST_TICKS * TICK_MS),
             ..NodeLink::default()
         };
         if let Some(outgoing) = self.links.status(&bus_address_of(node)) {

@@ -125,8 +125,6 @@ pub struct NodeLink {
     pub is_up: bool,
     /// When the other node was last heard from, in Unix milliseconds; 0 if never.
     pub last_seen_unix_ms: u64,
-    /// For at least how long its heartbeat has been overdue, by the monotonic clock.
-    pub overdue_ms: u64,
     /// When the link was created, in Unix milliseconds.
     pub since_unix_ms: u64,
     /// Bytes that wait to be sent.

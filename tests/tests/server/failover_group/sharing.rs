@@ -218,3 +218,21 @@ fn a_change_of_users_outlasts_the_longer_timeout_of_a_silent_primary() {
     let reply = change.join().expect("a reply");
     assert!(!is_early || reply != "OK");
 }
+
+#[test]
+fn a_change_of_users_waits_for_a_primary_that_was_silent_before() {
+    // A node cannot tell whether that primary has renewed its lease with another meanwhile.
+    let cluster = TestCluster::start(3, &["--cluster-share-users", "yes"]);
+    cluster.create(3);
+    cluster.await_voters(3);
+    cluster.set_node_timeout(2_000);
+    let address = cluster.nodes[1].process.address();
+    let mut client = Connection::open(address, PATIENCE).expect("it listens");
+    cluster.nodes[2].process.signal("STOP");
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    let start = std::time::Instant::now();
+    let reply = client.text("ACL SETUSER app off");
+    let is_early = start.elapsed().as_secs() < 2;
+    cluster.nodes[2].process.signal("CONT");
+    assert!(!is_early || reply != "OK");
+}
