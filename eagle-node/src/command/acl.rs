@@ -626,4 +626,17 @@ mod tests {
             assert_eq!(fixture.call(client, "SET b 3"), "+OK\r\n");
         }
     }
+
+    #[test]
+    fn a_busy_core_keeps_its_blocked_clients_if_the_lease_was_renewed() {
+        // Only the lease in the core's own copy of the view has expired.
+        let mut fixture = TestNode::clustered(1, &[(b"cluster-share-users", b"yes")]);
+        let (blocked, other) = (fixture.connect(0), fixture.connect(0));
+        fixture.confirm_primary();
+        assert_eq!(fixture.call(blocked, "BLPOP b 0"), "");
+        fixture.advance(60_000);
+        fixture.renew_lease();
+        assert_eq!(fixture.call(other, "RPUSH b x"), ":1\r\n");
+        assert_eq!(fixture.read(blocked), "*2\r\n$1\r\nb\r\n$1\r\nx\r\n");
+    }
 }

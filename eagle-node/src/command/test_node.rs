@@ -301,6 +301,13 @@ impl TestNode {
         self.tick();
     }
 
+    /// Renews the lease, without a turn of any core.
+    pub(super) fn renew_lease(&mut self) {
+        self.lease_us = self.now.mono_us;
+        let view = self.cores[0].shared().cluster.view().expect("a cluster node");
+        self.publish(Topology::clone(&view.topology));
+    }
+
     /// Renews the lease, and confirms that all in-sync replicas have reached the offset that the
     /// node had when it was elected.
     pub(super) fn confirm_primary(&mut self) {

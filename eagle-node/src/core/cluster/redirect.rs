@@ -413,6 +413,8 @@ impl Core {
             && mono_us > slots.lease_until_us
         {
             slots.refreshed_us = mono_us;
+            // The lease may have been renewed while this core was busy.
+            self.refresh_cluster_view();
             self.update_served_slots();
         }
     }
