@@ -81,11 +81,11 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Err(Error::Syntax);
     }
     let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
-    // With `pool auto`, only the shard knows that its pool is on persistent memory.
+    // With `pool auto`, only the shards know whether their pools are on persistent memory.
     let enables_tiering = |(name, value): &(&[u8], &[u8])| {
         name.eq_ignore_ascii_case(b"tiering") && value.eq_ignore_ascii_case(b"yes")
     };
-    if core.shard().persistence_domain().is_dax() && pairs.iter().any(enables_tiering) {
+    if core.shared().sync_positions.is_any_on_pmem() && pairs.iter().any(enables_tiering) {
         let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(TIERING_NEEDS_FILE));
         let error = ConfigSetError::Rejected(b"tiering".to_vec(), failure);
         call.reply.error_bytes(format!("ERR {error}").as_bytes());

@@ -42,6 +42,11 @@ impl SyncPositions {
         }
     }
 
+    /// Whether any shard is on persistent memory.
+    pub(crate) fn is_any_on_pmem(&self) -> bool {
+        self.shards.iter().any(|shard| shard.is_on_pmem.load(Ordering::Acquire))
+    }
+
     /// Whether some of these shards are on persistent memory, and others are not.
     pub(crate) fn has_mixed_media(&self, shards: &ShardSet) -> bool {
         let known = shards.iter().filter_map(|shard| self.shards.get(usize::from(shard)));

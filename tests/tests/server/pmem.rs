@@ -102,6 +102,11 @@ fn a_pool_on_a_disk_rolls_back_no_write_on_pmem() {
     let mut client = connect(&server);
     assert_eq!(info_field(&client.text("INFO"), "eagle_pool_mode"), "file");
     assert_eq!(info(&server, "eagle_pmem_survives_power_failure"), 0);
+    // Tiering is refused on the core with the ordinary file too.
+    let mut others: Vec<_> = (0..8).map(|_| connect(&server)).collect();
+    for other in &mut others {
+        assert!(other.text("CONFIG SET tiering yes").contains("CONFIG SET failed"));
+    }
     for command in ["MSET a 1 b 1 c 1 d 1 e 1", "MSET f 1 g 1 h 1 i 1 j 1"] {
         assert_eq!(client.text(command), "OK");
     }
