@@ -6,7 +6,10 @@
 
 mod open_slots;
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::{Ordering, Reverse},
+    collections::BTreeMap,
+};
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::{command::args::is_keyword, compact_sort::CompactSort, slot::SlotId};
@@ -15,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     catalog::{BackupCatalog, RestoreTarget},
     error::BackupError,
+    name::format_time,
     reader::{BackupReader, WriteScanner},
     restore::{GroupRestore, ReplayEvent, replay},
     segment::{RecordKind, read_records},
@@ -228,6 +232,30 @@ pub(crate) fn plan_cluster(
     }
 }
 
+/// The warning for a group that [`plan_cluster`] restores to another time than the requested one.
+pub(crate) fn changed_time_warning(
+    catalog: &BackupCatalog,
+    part: &GroupRestore,
+    requested: RestoreTarget,
+) -> Option<String> {
+    let group = part.group()?;
+    let RestoreTarget::Time(planned_ms) = part.target else { return None };
+    let requested_ms = match snapshot_before(catalog, group, requested) {
+        RestoreTarget::Time(unix_ms) => unix_ms,
+        target => catalog.chains_for(Some(group), target).ok()?[0].until_ms,
+    };
+    let effect = match planned_ms.cmp(&requested_ms) {
+        Ordering::Equal => return None,
+        Ordering::Less => "left out. 'backup restore --group' without a time includes them",
+        Ordering::Greater => "included",
+    };
+    let [planned, requested] = [planned_ms, requested_ms].map(format_time);
+    Some(format!(
+        "Group {group} is restored until {planned} instead of {requested}, to keep the keys of a \
+         slot migration. Its writes in between are {effect}"
+    ))
+}
+
 /// A group that has lost its slots while it was unreachable may keep uploading. Its view is no
 /// newer than that of a member that knows of the loss. Versions alone do not order the views,
 /// because they begin anew in a restored cluster.
@@ -400,6 +428,8 @@ mod tests {
             let plan = plan_cluster(reader, &catalog, RestoreTarget::Time(unix_ms)).unwrap();
             let times: Vec<u64> = plan.iter().map(|it| it.until_ms(&catalog).unwrap()).collect();
             assert_eq!(times, expected);
+            let warning = changed_time_warning(&catalog, &plan[1], RestoreTarget::Time(unix_ms));
+            assert_eq!(warning.is_some(), unix_ms == 30);
         }
     }
 
@@ -472,6 +502,12 @@ mod tests {
             let reader = BackupReader { store: &store, progress: &NoProgress };
             let plan = plan_cluster(reader, &catalog, target).unwrap();
             assert_eq!(plan[0].until_ms(&catalog).unwrap(), expected_ms, "{target:?}");
+            let warning = changed_time_warning(&catalog, &plan[0], target);
+            assert_eq!(
+                warning.map(|it| it.contains("left out")),
+                (expected_ms == 30).then_some(true)
+            );
+            assert_eq!(changed_time_warning(&catalog, &plan[1], target), None);
         }
     }
 

@@ -22,6 +22,7 @@ use std::{
 use super::{
     BackupService,
     catalog::{BackupCatalog, RestoreTarget},
+    cluster::changed_time_warning,
     error::BackupError,
     name::format_time,
     reader::{BackupReader, ReadProgress},
@@ -153,6 +154,9 @@ fn restore_share(
         let plan = plan_deployment(reader, &catalog, *target)?;
         if let Some(own) = select_share(config, &plan, rank, seeds)? {
             tracing::warn!("This node is empty, and restores {url}");
+            if let Some(warning) = changed_time_warning(&catalog, own, *target) {
+                tracing::warn!("{warning}");
+            }
             let dir = Path::new(&config.dir);
             let summary = restore(reader, &catalog, own, dir, Some(AUTOMATIC_MARKER))?;
             summary.skipped.iter().for_each(|error| tracing::warn!("{error}"));

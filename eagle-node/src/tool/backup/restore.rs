@@ -16,7 +16,7 @@ use super::{
 use crate::{
     backup::{
         catalog::{BackupCatalog, RestoreTarget},
-        cluster::{plan_cluster, plan_group},
+        cluster::{changed_time_warning, plan_cluster, plan_group},
         error::BackupError,
         name::{StreamPosition, TimelineId, format_time},
         reader::BackupReader,
@@ -54,6 +54,11 @@ impl RestoreArgs {
     ) -> Result<(), BackupError> {
         catalog.selected = self.timeline;
         let plan = self.plan(reader, catalog, group, terminal)?;
+        for part in &plan {
+            if let Some(warning) = changed_time_warning(catalog, part, self.target()) {
+                terminal.warn(&warning);
+            }
+        }
         let restore_part = |part: &GroupRestore, dir: &Path| {
             restore(reader, catalog, part, dir, None)
                 .inspect(|summary| report(summary, part.target, catalog, terminal))
@@ -106,6 +111,10 @@ impl RestoreArgs {
         Ok(())
     }
 
+    fn target(&self) -> RestoreTarget {
+        self.until.unwrap_or(RestoreTarget::Latest)
+    }
+
     /// Plans one group if the arguments name one, and otherwise the whole deployment.
     fn plan(
         &self,
@@ -114,7 +123,7 @@ impl RestoreArgs {
         group: Option<GroupId>,
         terminal: &ToolOutput,
     ) -> Result<Vec<GroupRestore>, BackupError> {
-        let target = self.until.unwrap_or(RestoreTarget::Latest);
+        let target = self.target();
         let timeline = match target {
             RestoreTarget::Position(position) => Some(position.timeline),
             _ => self.timeline,
