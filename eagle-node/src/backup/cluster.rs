@@ -353,7 +353,21 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         }
     }
     plan.compact_sort_by_key(|(order, _)| *order);
-    Ok(plan.into_iter().map(|(_, group)| group).collect())
+    let mut plan: Vec<GroupRestore> = plan.into_iter().map(|(_, group)| group).collect();
+    mark_open_slots(&mut plan);
+    Ok(plan)
+}
+
+/// An owner may be restored to before a slot was opened, and its importer to after that. The owner
+/// must know of each slot that is reopened, because it repairs the keys that both of them have.
+fn mark_open_slots(plan: &mut [GroupRestore]) {
+    let shares = plan.iter().filter_map(|part| part.slots.as_ref());
+    let open: SlotSet = shares.flat_map(|slots| slots.importing.iter()).collect();
+    for slots in plan.iter_mut().filter_map(|part| part.slots.as_mut()) {
+        let exports = open.iter().filter(|slot| slots.owned.contains(*slot));
+        let importing: SlotSet = slots.importing.iter().chain(exports).collect();
+        slots.importing = importing;
+    }
 }
 
 /// The command that removes the index or dictionary that a definition creates. An index takes its
@@ -462,6 +476,17 @@ mod tests {
             [latest_view(0, 9, closed), latest_view(1, 5, open()), latest_view(2, 5, open())];
         let last = assign_slots(&views).unwrap().pop().unwrap().slots.unwrap();
         assert_eq!((last.group, last.importing.len()), (group_id(2), 1));
+    }
+
+    #[test]
+    fn an_owner_knows_of_a_slot_that_only_its_importer_has_recorded_as_open() {
+        // The owner's backup ends first, so both groups have the keys that have moved since.
+        let views = [
+            latest_view(1, 9, assignment_of(2, &["3299-3300", "3301"], Some(1))),
+            latest_view(0, 5, assignment_of(1, &["3299-3300", "3301"], None)),
+        ];
+        let owner = assign_slots(&views).unwrap().remove(0).slots.unwrap();
+        assert_eq!(owner.exports().map(SlotId::get).collect::<Vec<_>>(), [3300]);
     }
 
     #[test]
