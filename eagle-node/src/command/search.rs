@@ -440,6 +440,27 @@ mod tests {
     }
 
     #[test]
+    fn each_kind_of_read_keeps_a_temporary_index() {
+        // Each command is the only use for longer than the idle time.
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(1);
+        request(&mut fixture, client, "FT.CREATE i TEMPORARY 10 SCHEMA t TEXT g TAG");
+        for number in 0..9 {
+            request(&mut fixture, client, &format!("HSET {number} t sea g a"));
+        }
+        let opened = request(&mut fixture, client, "FT.AGGREGATE i * LOAD 1 @t WITHCURSOR COUNT 1");
+        let read = format!("FT.CURSOR READ i {}", opened.rsplit_once(':').unwrap().1);
+        for line in [read.as_str(), "FT.TAGVALS i g", "FT.SPELLCHECK i see", "FT.INFO i"] {
+            for _ in 0..3 {
+                assert!(request(&mut fixture, client, line).starts_with('*'), "{line}");
+                fixture.advance(6_000);
+                fixture.tick();
+            }
+            assert_eq!(fixture.key_count(None), 9, "{line}");
+        }
+    }
+
+    #[test]
     fn definitions_are_the_same_on_all_cores() {
         // Definitions are created on one core, changed on the other, and removed by FLUSHALL.
         let mut fixture = TestNode::new(2, Config::default());

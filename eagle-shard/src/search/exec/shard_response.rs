@@ -269,10 +269,12 @@ impl Shard {
         }
     }
 
+    /// The index that a request names. That counts as a use, which keeps a temporary index.
     fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, SearchError> {
         let id = self.search.catalog.find(name).map(|definition| definition.id);
-        let local = id.and_then(|id| self.search.find(id));
-        Ok(local.ok_or(CatalogError::UnknownIndex)?)
+        let local = id.and_then(|id| self.search.find(id)).ok_or(CatalogError::UnknownIndex)?;
+        local.last_used = local.last_used.max(self.idle_clock);
+        Ok(local)
     }
 
     /// Starts a search task. With `reports_stats`, the coordinator wants its term statistics first.
@@ -286,7 +288,6 @@ impl Shard {
         self.search.last_id += 1;
         let (id, memory) = (self.search.last_id, self.search.memory.clone());
         let local = self.local_index(&request.definition.name)?;
-        local.last_used = local.last_used.max(now);
         let task = SearchTask::new(id, request, &local.index, reports_stats, now, &memory);
         self.run_search_slice(task, false)
     }
@@ -441,6 +442,8 @@ impl Shard {
         slot: &ReferenceSlot,
     ) -> Result<WireWriter, SearchError> {
         let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToRead)?;
+        // The read is a use of the index.
+        self.local_index(name)?;
         let (count, now) = (count.map(|count| count as usize), self.idle_clock);
         let mut wire = WireWriter::with_tag(b'=');
         self.search.cursors[at].read_rows(count, now, slot, &mut wire);

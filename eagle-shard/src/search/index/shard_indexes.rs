@@ -112,7 +112,7 @@ pub(crate) struct LocalIndex {
     pub(crate) handled_keys: Vec<PoolOffset>,
     pub(crate) unread: UnreadDocuments,
     expired: ExpiredDocuments,
-    /// When it was last searched or got a document, by `Shard::idle_clock`.
+    /// When it was last read or got a document, by `Shard::idle_clock`.
     pub(crate) last_used: UnixMs,
     /// It has scanned the existing keys, unlike a new index with `SKIPINITIALSCAN`.
     pub(crate) has_scanned: bool,
