@@ -29,6 +29,7 @@ use crate::{
         jobs::JobTask,
         rpc::report::{CoreReport, ReportPayload},
     },
+    engine::admission::READ_ONLY_REPLICA,
     origin::NO_CLIENT,
 };
 
@@ -148,6 +149,10 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     if !is_internal && call.args.len() > 2 + usize::from(deletes_documents(call.args)) {
         return Err(Error::Message("ERR Unknown argument"));
     }
+    // Another node's request may arrive after a failover. Internal sessions skip the role check.
+    if is_internal && deletes_documents(call.args) && is_cluster_replica(core) {
+        return Err(Error::Message(READ_ONLY_REPLICA));
+    }
     // Outside database 0 the command is rejected before anything is deleted.
     // `has_dropped_documents` starts the deletion if it returns false, and the command is retried
     // afterwards.
@@ -167,6 +172,13 @@ fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
         return begin_change(core, call);
     }
     Ok(if is_locked { StartOutcome::FanOut } else { StartOutcome::LockAllAndRestart })
+}
+
+/// Whether this node is a replica in a cluster. Its primary sends a `DEL` for each document.
+fn is_cluster_replica(core: &Core) -> bool {
+    core.cluster().filter(|_| follows_cluster(core)).is_some_and(|(view, _)| {
+        view.topology.group_of(view.me).is_some_and(|group| group.primary != view.me)
+    })
 }
 
 /// Whether the option `DD` is given.
@@ -262,7 +274,7 @@ mod tests {
     use super::super::test_node::{TestClient, TestNode};
     use crate::{
         config::Config,
-        topology::{IndexDefinitions, TopologyEntry},
+        topology::{IndexDefinitions, NodeId, TopologyEntry},
     };
 
     /// Sends a command line and returns the reply. `^` stands for a space within an argument.
@@ -388,6 +400,24 @@ mod tests {
             assert_eq!(request(&mut fixture, node, &line), "+OK");
             assert_eq!(request(&mut fixture, client, "EXISTS b"), exists);
         }
+    }
+
+    #[test]
+    fn a_cluster_replica_refuses_to_delete_documents_for_another_node() {
+        // The sender still takes it for a primary.
+        let mut fixture = TestNode::clustered(2, &[]);
+        let [node, primary] = [1, 2].map(|number| NodeId::new([number; 20]));
+        let slots = fixture.cores[0].shared().cluster.view().unwrap().topology.slots_of(node);
+        for entry in [
+            TopologyEntry::SlotAssign { slots, from: Some(node), to: Some(primary) },
+            TopologyEntry::Replicate { node, primary },
+        ] {
+            fixture.apply_entry(entry).unwrap();
+        }
+        fixture.tick();
+        let sender = fixture.connect_internal(0);
+        let reply = request(&mut fixture, sender, "FT.DROPINDEX i DD");
+        assert!(reply.starts_with("-READONLY"), "{reply}");
     }
 
     #[test]
