@@ -274,6 +274,7 @@ mod tests {
     use super::super::test_node::{TestClient, TestNode};
     use crate::{
         config::Config,
+        shared::cluster::ClusterView,
         topology::{IndexDefinitions, NodeId, TopologyEntry},
     };
 
@@ -418,6 +419,26 @@ mod tests {
         let sender = fixture.connect_internal(0);
         let reply = request(&mut fixture, sender, "FT.DROPINDEX i DD");
         assert!(reply.starts_with("-READONLY"), "{reply}");
+    }
+
+    #[test]
+    fn an_index_that_arrives_with_the_first_leader_covers_all_keys() {
+        // As after a crash, the node has a document, but not the commit of the earlier definition.
+        let mut fixture = TestNode::clustered(1, &[]);
+        let cluster = &fixture.cores[0].shared().cluster;
+        let mut view = ClusterView::clone(&cluster.view().unwrap());
+        view.raft.leader = None;
+        cluster.publish(view);
+        let loader = fixture.connect_internal(0);
+        assert_eq!(request(&mut fixture, loader, "HSET b t sea"), ":1");
+        fixture.tick();
+        let line = "ft._createifnx i SKIPINITIALSCAN SCHEMA t TAG";
+        let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+        let commands = IndexDefinitions::encode_commands(&[args]);
+        fixture.apply_entry(TopologyEntry::SetDefinitions { base_version: 0, commands }).unwrap();
+        fixture.tick();
+        let index = fixture.cores[0].shard().unsaved_indexes().unwrap();
+        assert!(index.is_building || index.documents == 1, "{index:?}");
     }
 
     #[test]

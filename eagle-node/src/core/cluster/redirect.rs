@@ -361,7 +361,9 @@ impl Core {
         if is_view_current && (!slots.is_serving || slots.has_recent_leader(&self.config)) {
             return;
         }
-        let is_first = slots.version == u64::MAX;
+        // Raft's commit index may not be on disk. So up to the first view with a leader, a node may
+        // learn index definitions that it had before its restart.
+        let is_start = slots.leader_seen_us == 0;
         slots.version = version;
         // Read this before the view, which then includes the outcome for the released slots.
         let are_released = slots.migrations.refresh(&self.shared.cluster.migrations);
@@ -373,7 +375,7 @@ impl Core {
             self.update_served_slots();
         }
         if !is_same {
-            self.adopt_cluster_index_definitions(is_first);
+            self.adopt_cluster_index_definitions(is_start);
             shared_scripts::adopt(self);
         }
         if are_released {

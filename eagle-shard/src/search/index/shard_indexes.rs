@@ -264,6 +264,7 @@ impl LocalIndexes {
                     }
                     // `FT.ALTER` or `FT.SYNUPDATE` without `SKIPINITIALSCAN` needs a new scan.
                     if known.attributes.len() < definition.scanned_attributes
+                        || is_startup && known.attributes.len() < definition.attributes.len()
                         || known.synonyms_version < definition.synonyms_version
                     {
                         local.build();
