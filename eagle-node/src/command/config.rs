@@ -161,6 +161,9 @@ pub(super) fn rewrite(core: &Core, include_defaults: bool) -> Result<StartOutcom
 
 fn log_rewritten(config: &Config, _: Args<'_>) {
     tracing::info!("a client saved the configuration to {}", config.config_file);
+    if let Some(dir) = config.launch.data_dir.as_ref().filter(|dir| **dir != config.dir) {
+        tracing::warn!("'dir' was saved as '{dir}', because CONFIG SET does not move the pools");
+    }
 }
 
 /// Logs the directives that a `CONFIG SET` changed.

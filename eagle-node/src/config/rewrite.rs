@@ -157,6 +157,9 @@ fn directive_lines(row: &DirectiveSpec, config: &Config, is_named: bool) -> Vec<
     // A value derived from other directives is not written. An explicit `sync`, `appendonly` or
     // search setting always is, because the derived value might differ.
     let Some(value) = row.configured(config) else { return Vec::new() };
+    // The next start must find the pools, which `CONFIG SET dir` does not move.
+    let data_dir = config.launch.data_dir.as_ref().filter(|_| row.name == "dir");
+    let value = data_dir.map_or(value, |dir| dir.as_bytes().to_vec());
     let is_default = match row.field {
         ConfigField::Sync | ConfigField::AppendOnly | ConfigField::Search(_) => false,
         _ => value == row.get(&Config::default()),
@@ -377,6 +380,15 @@ mod tests {
             );
         }
         std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn the_rewritten_dir_is_that_of_the_pools() {
+        // Only a server without pools finds its data in the new directory.
+        let mut config = Config { dir: "/new".to_owned(), ..Config::default() };
+        assert_eq!(rewritten_text("dir /old\n", &config), "dir \"/new\"\n");
+        config.launch.data_dir = Some("/old".to_owned());
+        assert_eq!(rewritten_text("dir /old\n", &config), "dir \"/old\"\n");
     }
 
     #[test]
