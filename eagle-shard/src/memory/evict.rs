@@ -310,9 +310,10 @@ impl Shard {
         let count = (seen.len() / samples).max(1);
         let last = count.min(seen.len()).checked_sub(1)?;
         seen.select_nth_unstable(last).0.sort_unstable();
-        // Fewer keys suffice if they have that share of the bytes. Otherwise the threshold would
-        // include small hot keys, and a walk evicts thousands of those.
-        let mut wanted = seen.iter().map(|key| key.3).sum::<u64>() / samples as u64;
+        // Fewer keys suffice if they have twice that share of the bytes. Otherwise the threshold
+        // would include small hot keys, and a walk evicts thousands of those. A sample has few
+        // large values, so one of them often has the plain share by chance.
+        let mut wanted = 2 * seen.iter().map(|key| key.3).sum::<u64>() / samples as u64;
         let enough = seen[..last].iter().position(|key| {
             wanted = wanted.saturating_sub(key.3);
             wanted == 0
