@@ -513,6 +513,7 @@ mod tests {
         };
         for (last, target, expected_ms) in [
             (slots(20), Latest, 30),
+            (slots(20), Latest, 200_000),
             (slots(50), Latest, 90),
             (write(29, "RESTORE b 0 x"), Latest, 90),
             (write(50, "RESTORE b 0 x"), Latest, 90),
@@ -520,7 +521,9 @@ mod tests {
             (write(50, "SET b x"), Time(40), 40),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            write_timeline(dir.path(), group_id(0), vec![slots(9), write(30, "DEL b"), slots(90)]);
+            // A source whose backup ends minutes later keeps its writes.
+            let end = slots(u64::max(expected_ms, 90));
+            write_timeline(dir.path(), group_id(0), vec![slots(9), write(30, "DEL b"), end]);
             write_timeline(dir.path(), group_id(1), vec![slots(9), last]);
             let store = BackupStore::open(&StoreUrl::Folder(dir.path().into())).unwrap();
             let catalog = BackupCatalog::load(&store, None).unwrap();

@@ -21,6 +21,9 @@ use crate::{
 
 /// How far apart the times of a `RESTORE` and its `DEL` may be.
 const SKEW_MS_MAX: u64 = 10_000;
+/// If an importer's backup ends earlier than its source's by more than this, a `DEL` after that end
+/// rewinds nothing: the source would lose all its writes of that time.
+const REWIND_MS_MAX: u64 = 120_000;
 /// A rewound source may be an importer too, whose own source is then rewound.
 const ROUNDS_MAX: usize = 16;
 
@@ -116,7 +119,8 @@ impl ViewAligner<'_> {
             }
         })?;
         // After the end of the importer's backup, a client's `DEL` looks like that of a `MIGRATE`.
-        lost.extend(deleted.into_values().filter(|at| self.is_latest && *at >= importer.unix_ms));
+        let may_rewind = self.is_latest && source_ms <= importer_ms + REWIND_MS_MAX;
+        lost.extend(deleted.into_values().filter(|at| may_rewind && *at >= importer.unix_ms));
         Ok(lost.into_iter().min())
     }
 
