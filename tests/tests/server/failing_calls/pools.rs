@@ -198,5 +198,5 @@ fn a_shutdown_right_after_a_deletion_keeps_the_writes_during_its_snapshot() {
     }
     assert!(node.await_exit().success());
     node.restart();
-    assert_eq!(node.call("GET count").unwrap(), acknowledged);
+    assert_eq!(node.call("INCRBY count 0").unwrap(), acknowledged);
 }
