@@ -143,11 +143,6 @@ impl LocalIndex {
         self.unsaved_docs = u64::from(u32::MAX);
     }
 
-    /// Whether it omits expired documents or fields that are still stored.
-    pub(crate) fn omits_expired(&self) -> bool {
-        self.expired.bytes > 0
-    }
-
     /// Whether it is empty until the thread that loads the saved indexes delivers it.
     fn is_loading(&self) -> bool {
         self.restore.as_ref().is_some_and(|restore| !restore.is_loaded)

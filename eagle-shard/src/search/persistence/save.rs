@@ -226,8 +226,6 @@ impl Shard {
                 }
                 save.footers[at].needs_complete_tail =
                     search.indexes[at].unsaved_docs != save.unsaved_docs[at];
-                // The clock may be set back before the next start.
-                save.footers[at].needs_comparison |= search.indexes[at].omits_expired();
                 // These will have to be linked after a restart.
                 let pending = index.pending_vector_count();
                 save.unsaved_docs[at] = save.unsaved_docs[at].saturating_sub(pending);

@@ -148,26 +148,3 @@ fn a_changed_definition_aborts_a_save_and_outdates_the_file() {
         assert!(!restart(&mut fixture, &file), "{change}");
     }
 }
-
-#[test]
-fn an_index_that_was_saved_while_the_clock_was_ahead_regains_its_documents() {
-    // Nothing deletes the key meanwhile, as on a replica.
-    const COUNT: &str = "FT.SEARCH i * LIMIT 0 0";
-    let mut fixture = SearchFixture::new(&[]);
-    let config =
-        ShardConfig { extent_size: 256 << 10, is_memory_only: false, ..ShardConfig::default() };
-    fixture.shard = Shard::new(config).expect("a shard");
-    for line in [CREATE, "HSET d1 n 1", "EXPIRE d1 60"] {
-        fixture.run(line);
-    }
-    fixture.now += 3_600_000;
-    assert_eq!(fixture.run(COUNT), "*1 :0");
-    fixture.shard.commit();
-    assert!(fixture.shard.start_index_save());
-    fixture.shard.continue_index_save(usize::MAX);
-    let file = fixture.shard.take_index_save_bytes();
-    fixture.shard.end_index_save(true);
-    fixture.now -= 3_600_000;
-    assert!(restart(&mut fixture, &file));
-    assert_eq!(fixture.run(COUNT), "*1 :1");
-}
