@@ -34,7 +34,7 @@
 //! The file grows through a separate descriptor. The kernel reports a failed write-back once per
 //! descriptor, and growing must not consume the error that the commit's sync should see.
 //!
-//! Invariant: memory that the kernel reads (log records, the zeros) stays in place while an
+//! Invariant: memory that the kernel reads (log records) stays in place while an
 //! operation is in flight. The log guarantees this for a commit's ranges until the core reports the
 //! commit as written, which it does after the event. The core loop frees neither until
 //! [`PoolIo::is_idle`] is true.
@@ -99,8 +99,8 @@ const REPLICA_RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Disk space that a growth for deletes or compaction leaves free, for headers and transaction
 /// markers.
 const DELETE_RESERVE_BYTES: u64 = 128 << 10;
-/// Bytes of zeros written at once: few enough not to delay a commit.
-const ZERO_CHUNK_BYTES: usize = 256 << 10;
+/// The zeros that are written at once: few enough not to delay a commit.
+static ZEROS: [u8; 256 << 10] = [0; _];
 /// How often a write may make no progress without an error.
 const NO_PROGRESS_MAX: u32 = 1000;
 /// The pauses before the repetitions of a failed write. A stop leaves the cores at least a second.
@@ -227,7 +227,6 @@ struct PendingGrowth {
     step: GrowthStep,
     fault: Option<i32>,
     writes_zeros: bool,
-    zeros: Box<[u8]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -369,7 +368,6 @@ impl PoolIo {
             );
             self.allocated_to = self.allocated_to.max(end);
         }
-        let zeros = vec![0; ZERO_CHUNK_BYTES].into_boxed_slice();
         self.growth = Some(PendingGrowth {
             ranges,
             range_index: 0,
@@ -377,7 +375,6 @@ impl PoolIo {
             step: GrowthStep::Allocating,
             fault,
             writes_zeros: self.wants_zeros || !self.tracks_unwritten_space,
-            zeros,
         });
     }
 
@@ -427,6 +424,11 @@ impl PoolIo {
     /// Takes the result of the read.
     pub(super) fn take_read(&mut self) -> Option<Result<&[u8], i32>> {
         self.scrub_reader.take_result()
+    }
+
+    /// Frees the buffer of the reads, unless one needs it.
+    pub(super) fn release_read_buffer(&mut self) {
+        self.scrub_reader.release_buffer();
     }
 
     /// Whether a write or sync is in flight.
@@ -729,10 +731,10 @@ impl PendingGrowth {
                 }
             }
         }
-        let len = (self.ranges[self.range_index].end - self.zeroed_until)
-            .min(ZERO_CHUNK_BYTES as u64) as u32;
-        // SAFETY: the growth owns the zeros, and stays in place until this completion.
-        unsafe { ring.write(GROW_TAG, fd, self.zeroed_until, (self.zeros.as_ptr(), len), false) };
+        let len =
+            (self.ranges[self.range_index].end - self.zeroed_until).min(ZEROS.len() as u64) as u32;
+        // SAFETY: the zeros are static.
+        unsafe { ring.write(GROW_TAG, fd, self.zeroed_until, (ZEROS.as_ptr(), len), false) };
     }
 }
 

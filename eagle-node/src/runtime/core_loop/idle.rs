@@ -70,6 +70,7 @@ impl CoreLoop {
             self.ring.release_input_memory();
         }
         if decision.trims_heap {
+            self.storage.iter_mut().for_each(PoolIo::release_read_buffer);
             allocator::trim_own_heap();
         }
     }

@@ -113,7 +113,7 @@ fn without_buffers_a_receive_ends_and_loses_nothing(backend: IoBackend) {
         peer.write_all(chunk).expect("room");
         let mut next = await_next(&mut ring);
         if let RingCompletion::Receive { result: Err(libc::ENOBUFS), .. } = next {
-            // io_uring gets most of its buffers only now.
+            // io_uring gets further buffers only now.
             ring.receive(CONN, local.as_fd());
             next = await_next(&mut ring);
         }

@@ -44,11 +44,11 @@ pub(super) const SQ_ENTRIES: u32 = 512;
 const CQ_ENTRIES: u32 = 8192;
 /// The memory of the input buffers is worth releasing after this many uses.
 const RELEASE_AFTER_USES: u64 = 16;
-/// The kernel uses its buffers in turn, so all become resident. It gets twice as many as the
-/// largest batch of completions had within so many uses, in steps of so many. If they run out, it
-/// gets all.
+/// The kernel uses its buffers in turn, so all become resident. It gets a quarter more than the
+/// largest batch of completions had within so many uses, in steps of so many. Each receive that
+/// finds none adds a step.
 const SIZING_USES: u64 = 2048;
-const PROVIDED_BUFFERS_STEP: usize = 32;
+const PROVIDED_BUFFERS_STEP: u16 = 8;
 /// The ID of the only buffer group.
 const BUFFER_GROUP: u16 = 0;
 /// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
@@ -240,8 +240,7 @@ impl UringBackend {
                 self.on_reclaimed(cqueue::buffer_select(entry.flags()));
             } else if let Some(completion) = decode_completion(&entry) {
                 if entry.result() == -libc::ENOBUFS && self.reclaim.is_none() {
-                    self.buffers.batch_max = INPUT_BUFFER_COUNT.into();
-                    self.buffers.resize();
+                    self.buffers.set_wanted(self.buffers.wanted + PROVIDED_BUFFERS_STEP);
                 }
                 return Some(completion);
             }
@@ -496,11 +495,16 @@ impl ProvidedBuffers {
         Ok(buffers)
     }
 
-    /// Sets how many buffers the kernel gets.
+    /// Gives the kernel as many buffers as the recent batches need.
     #[cold]
     fn resize(&mut self) {
-        let needed = (2 * self.batch_max).max(1).next_multiple_of(PROVIDED_BUFFERS_STEP);
-        self.wanted = needed.min(self.memory.count().into()) as u16;
+        let used = self.batch_max.clamp(1, INPUT_BUFFER_COUNT.into()) as u16;
+        self.set_wanted((used + used / 4).next_multiple_of(PROVIDED_BUFFERS_STEP));
+    }
+
+    #[cold]
+    fn set_wanted(&mut self, count: u16) {
+        self.wanted = count.min(self.memory.count());
         let wanted = Vec::from_iter(self.spare.extract_if(.., |buffer| *buffer < self.wanted));
         wanted.into_iter().for_each(|buffer| self.put(buffer));
     }

@@ -30,7 +30,7 @@ pub(super) struct ScrubReader {
     /// The file, opened with `O_DIRECT` if possible.
     file: Option<File>,
     is_direct: bool,
-    /// Allocated on first use.
+    /// Allocated when a read needs it.
     buffer: Option<AnonMapping>,
     /// The current read's start offset, and the memory that should match it.
     start: u64,
@@ -138,6 +138,13 @@ impl ScrubReader {
             slice::from_raw_parts(buffer.start.as_ptr(), self.bytes_read)
         };
         Some(outcome.map(|()| self.buffer.as_ref().map_or(&[][..], bytes)))
+    }
+
+    /// Frees the buffer, unless a read needs it. Most pools are read only now and then.
+    pub(super) fn release_buffer(&mut self) {
+        if self.is_idle() && self.outcome.is_none() {
+            self.buffer = None;
+        }
     }
 
     /// Whether nothing is in flight.
