@@ -519,3 +519,25 @@ fn keyspace_is_a_map_while_memory_is_short() {
         assert!(test.rejected > 0, "memory was short");
     }
 }
+
+/// Runs a command in database 0, and asserts that it succeeds.
+pub(crate) fn execute(shard: &mut Shard, line: &str, now: UnixMs) {
+    use eagle_resp::{OwnedArgs, Protocol, Reply};
+
+    let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+    let name = line.split(' ').next();
+    let spec = crate::command::all_commands().find(|spec| name == Some(spec.name)).unwrap();
+    let mut out = Vec::new();
+    let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
+    let (db, first_key_hash) = (DbId(0), None);
+    shard.execute(&mut crate::call::Call {
+        spec,
+        args,
+        db,
+        now,
+        first_key_hash,
+        sources: &[],
+        reply,
+    });
+    assert!(out[0] != b'-', "{line}: {}", out.escape_ascii());
+}

@@ -17,8 +17,8 @@
 //! one bit per item, says which items are deleted. So popping an item writes about 32 bytes, as a
 //! tombstone would.
 //!
-//! New items are written as *loose* records of their own. They accumulate at an end until about
-//! [`ITEMS_MAX`] of them, or fewer in a short list, are packed into a node. Then they die without
+//! New items are written as *loose* records of their own. They accumulate at an end until they fill
+//! a node, or a part of one in a short list, and are then packed into it. They die without
 //! tombstones: a *watermark* record says up to which position loose records are dead.
 //!
 //! The idea of packing items in groups is that of Redis' quicklist. The format differs.
@@ -27,7 +27,7 @@ mod entries;
 
 use std::ops::{ControlFlow, Range};
 
-use eagle_pmem::Record;
+use eagle_pmem::{Log, Record};
 use smallvec::SmallVec;
 
 use super::{
@@ -46,6 +46,9 @@ pub(crate) const ITEMS_MAX: usize = u64::BITS as usize;
 const BYTES_MAX: usize = 4 << 10;
 /// The longest item that is put into a node. For longer ones a record's overhead is small.
 pub(crate) const ITEM_BYTES_MAX: usize = 1 << 10;
+/// The longest item that becomes loose. A longer one would be written twice to save less than a
+/// tenth of its memory, so it is written in its final form.
+const LOOSE_ITEM_BYTES_MAX: usize = 512;
 /// Bytes before the items.
 const HEADER_BYTES: usize = 1;
 /// The flag in `count` that means that the items are integers.
@@ -108,8 +111,22 @@ pub(crate) const fn has_position(tag: u8) -> bool {
 
 /// Whether an item is too long for a node.
 #[inline]
-pub(crate) const fn is_too_long_for_node(item: &[u8]) -> bool {
+const fn is_too_long_for_node(item: &[u8]) -> bool {
     item.len() > ITEM_BYTES_MAX
+}
+
+/// Whether a new item of this length is short enough to be loose. With tiering, each element's
+/// place in the index is all its memory, so whatever fits into a node is packed.
+#[inline]
+pub(crate) fn may_be_loose(log: &Log, item_bytes: usize) -> bool {
+    item_bytes <= if log.is_tiered() { ITEM_BYTES_MAX } else { LOOSE_ITEM_BYTES_MAX }
+}
+
+/// Whether a node is full with `count` items of this length. That leaves room for their lengths
+/// and IDs, and for some of them to be longer.
+#[inline]
+pub(crate) const fn is_full(count: usize, item_bytes: usize) -> bool {
+    count >= ITEMS_MAX || (count + 2) * item_bytes > BYTES_MAX
 }
 
 /// Whether an element with this tag and value is a node of integers.

@@ -433,7 +433,7 @@ fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> 
         && (trimmed == 0 || options.policy == RefPolicy::KeepRef && trimmed <= stream.len());
     let change = stream.plan_end_change(trimmed, Some((id, fields.bytes_len() + 5 * fields.len())));
     match change.filter(|_| is_plain) {
-        Some(change) => stream.fetch_end_change(change, Some(id), options.trim.is_some()),
+        Some(change) => stream.fetch_end_change(change, options.trim.is_some()),
         None if stream.is_fetched() => {
             add_and_trim(&mut stream, &options, (id, fields), trimmed);
             sent.into_iter().for_each(|sent| stream.track_idempotent(sent, id, call.now.0));
@@ -451,7 +451,7 @@ fn plan_trim(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error>
         (options.trim.ok_or(Error::Syntax)?, value.shard.config().packed_limits.stream);
     let trimmed = trim.entries_to_trim(&stream, None, &limits);
     match stream.plan_end_change(trimmed, None).filter(|_| options.policy == RefPolicy::KeepRef) {
-        Some(change) => stream.fetch_end_change(change, None, true),
+        Some(change) => stream.fetch_end_change(change, true),
         None => {
             trim.apply(&mut stream, trimmed, options.policy);
             stream.fetch_changes(Some(&[]));

@@ -28,6 +28,7 @@ use crate::{
         elements::{ElementFetcher, ElementRef, ElementTable, PREFETCH_DISTANCE},
         fetch::ValueFetcher,
         integer,
+        node::{self, SequenceEnd},
         order::ElementOrder,
         packed::PackedView,
         patch::PatchedValue,
@@ -347,10 +348,12 @@ impl<'a> CollectionView<'a> {
         }
     }
 
-    /// Whether this is a large stream, to which an entry with this key can be appended.
-    pub(in crate::value) fn is_after_all(&self, key: &[u8]) -> bool {
+    /// Whether this is a large stream, to which an entry with this key and at most `bytes` can be
+    /// appended. Loose entries have to be packed before a long one.
+    pub(in crate::value) fn can_append(&self, key: &[u8], bytes: usize) -> bool {
         let CollectionRepr::Large(elements, log) = self.repr else { return false };
-        self.element_fetcher().is_none_or(ElementFetcher::stream_end)
+        (node::may_be_loose(log, bytes) || elements.loose_count(SequenceEnd::Last) == 0)
+            && self.element_fetcher().is_none_or(ElementFetcher::stream_end)
             && elements.is_after_all(log, key)
     }
 

@@ -540,16 +540,24 @@ impl ElementTable {
         self.len() < SHORT_LIST_ITEMS
     }
 
+    /// Whether `count` loose items are due to become a node, if the newest has this length.
+    ///
+    /// Loose records should die soon after they are written. Otherwise compaction copies them
+    /// first, or finds their extent sparse only after many more were filled. In a short queue, the
+    /// node would die about as soon, so its items wait for the most that a node can have.
+    #[inline]
+    pub(crate) fn fills_node(&self, count: usize, item_bytes: usize) -> bool {
+        node::is_full(count, if self.len() < 2 * node::ITEMS_MAX { 0 } else { item_bytes })
+    }
+
     /// Whether the loose items at an end of a list become a node when these items are pushed there.
-    pub(crate) fn should_pack(&self, end: SequenceEnd, items: &[&[u8]]) -> bool {
+    pub(crate) fn should_pack(&self, log: &Log, end: SequenceEnd, items: &[&[u8]]) -> bool {
         let count = self.loose_count(end) + items.len();
+        let longest = items.iter().map(|item| item.len()).max().unwrap_or(0);
         let is_early = count >= EARLY_PACK_ITEMS
             && self.is_short_list()
-            && items.iter().all(|item| item.len() <= EARLY_PACK_ITEM_BYTES_MAX);
-        // Long items would otherwise be copied with the others.
-        is_early
-            || count >= node::ITEMS_MAX
-            || items.iter().any(|item| node::is_too_long_for_node(item))
+            && longest <= EARLY_PACK_ITEM_BYTES_MAX;
+        is_early || self.fills_node(count, longest) || !node::may_be_loose(log, longest)
     }
 
     /// The node next to the loose items at an end of a short list, if it can take `more` items.
@@ -576,7 +584,7 @@ impl ElementTable {
     pub(crate) fn repack_bytes_max(&self, log: &Log, items: &[&[u8]]) -> usize {
         let ends = [SequenceEnd::First, SequenceEnd::Last]
             .into_iter()
-            .filter(|end| self.should_pack(*end, items));
+            .filter(|end| self.should_pack(log, *end, items));
         let packed = |end| {
             let loose = self.loose_records(log, end);
             let joined = if self.is_short_list() { 2 * JOINABLE_NODE_BYTES_MAX } else { 0 };

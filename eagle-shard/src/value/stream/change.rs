@@ -308,14 +308,26 @@ impl Shard {
         let log = &mut self.log;
         self.collections.change(id, |elements| change(elements, log, changes));
         self.log.end_group();
-        if self.collections.get(id).loose_count(SequenceEnd::Last) >= node::ITEMS_MAX {
-            self.pack_loose_entries(id);
+        // Entries have the highest keys.
+        if let Some((key, Some(fields))) = changes.last_key_value()
+            && node::is_stream_entry_key(key)
+        {
+            self.pack_if_node_is_full(id, fields);
         }
         Ok(())
     }
 
+    /// Packs the loose entries of a large stream if that is due. The newest has these fields.
+    #[inline]
+    pub(super) fn pack_if_node_is_full(&mut self, id: CollectionId, fields: &[u8]) {
+        let elements = self.collections.get(id);
+        if elements.fills_node(elements.loose_count(SequenceEnd::Last), fields.len()) {
+            self.pack_loose_entries(id);
+        }
+    }
+
     /// Packs the loose entries of a large stream into nodes, if there is space.
-    pub(super) fn pack_loose_entries(&mut self, id: CollectionId) {
+    fn pack_loose_entries(&mut self, id: CollectionId) {
         let elements = self.collections.get(id);
         let count = elements.loose_count(SequenceEnd::Last);
         let (mut nodes, mut last) = (NodeWriter::new(count), None);
@@ -348,7 +360,7 @@ impl Shard {
         for (key, value) in changes.iter().filter(|(key, _)| node::is_stream_entry_key(key)) {
             let Some(value) = value else { continue };
             let is_last = self.collections.get(id).is_after_all(&self.log, key);
-            if !is_last || node::is_too_long_for_node(value) {
+            if !is_last || !node::may_be_loose(&self.log, value.len()) {
                 self.pack_loose_entries(id);
             }
             if is_last {
@@ -409,7 +421,7 @@ fn change(elements: &mut ElementTable, log: &mut Log, changes: &StreamChanges) {
                 Some(before) => before.tag() == SequenceEnd::Last.loose_tag(),
                 None => {
                     let has_loose = elements.loose_count(SequenceEnd::Last) > 0;
-                    (has_loose || !node::is_too_long_for_node(value))
+                    (has_loose || node::may_be_loose(log, value.len()))
                         && elements.is_after_all(log, key)
                 }
             };

@@ -2,7 +2,8 @@
 //!
 //! This writes the same records as [`Shard::change_stream`], which takes its changes by key. Here
 //! the trimmed entries are a range of *ranks* (indexes in the order of the items), so they need not
-//! be read. The new entry is *loose*: it has its own record until it is packed with others.
+//! be read. The new entry has its own record. Unless it is long, it is *loose*, and later packed
+//! with others.
 
 use std::ops::Range;
 
@@ -26,6 +27,8 @@ pub struct EndChange {
     stream: CollectionId,
     /// The ranks of the entries to remove.
     trimmed: Range<usize>,
+    /// The ID of the entry to append, and a bound on the size of its fields.
+    new: Option<(StreamId, usize)>,
 }
 
 /// How many of a large stream's first entries approximate trimming removes together. Finding that
@@ -48,21 +51,14 @@ impl StreamView<'_> {
     ) -> Option<EndChange> {
         let ((stream, _), entries) = (self.delivery_index?, self.entries?);
         let first = if trimmed > 0 { self.first_entry_rank() } else { 0 };
-        let can_append = new.is_none_or(|(id, bytes)| {
-            bytes <= node::ITEM_BYTES_MAX && entries.is_after_all(&id.to_bytes())
-        });
-        can_append.then_some(EndChange { stream, trimmed: first..first + trimmed })
+        let can_append = new.is_none_or(|(id, bytes)| entries.can_append(&id.to_bytes(), bytes));
+        can_append.then_some(EndChange { stream, trimmed: first..first + trimmed, new })
     }
 
     /// Fetches what a planned change will read ([`crate::value::fetch`]). `is_counted` is whether
     /// the command's propagation counts the entries afterwards.
-    pub(crate) fn fetch_end_change(
-        &self,
-        change: EndChange,
-        new: Option<StreamId>,
-        is_counted: bool,
-    ) {
-        self.fetch_ends(change.trimmed, new, is_counted);
+    pub(crate) fn fetch_end_change(&self, change: EndChange, is_counted: bool) {
+        self.fetch_ends(change.trimmed, change.new, is_counted);
     }
 
     /// The number of entries from [`Self::set_trim_hint`], or 0 if it is not valid. `None` if the
@@ -101,7 +97,7 @@ impl Shard {
     pub fn change_stream_ends(
         &mut self,
         (db, found): (DbId, FoundKey),
-        EndChange { stream, trimmed }: EndChange,
+        EndChange { stream, trimmed, .. }: EndChange,
         new: Option<(&StreamMeta, &[u8])>,
     ) -> Result<(), Error> {
         self.record_access(db, found);
@@ -118,17 +114,20 @@ impl Shard {
         self.reserve_records(sizes)?;
         self.log.begin_merged_group(sizes.bytes);
         let log = &mut self.log;
-        let loose_count = self.collections.change(stream, |elements| {
+        self.collections.change(stream, |elements| {
             plan.iter().for_each(|removal| elements.apply_removal(log, removal));
             if let Some((id, meta, fields)) = &new {
                 elements.put(log, &item::METADATA_KEY, meta);
-                elements.push_loose(log, SequenceEnd::Last, &id.to_bytes(), fields);
+                if node::may_be_loose(log, fields.len()) {
+                    elements.push_loose(log, SequenceEnd::Last, &id.to_bytes(), fields);
+                } else {
+                    elements.put(log, &id.to_bytes(), fields);
+                }
             }
-            elements.loose_count(SequenceEnd::Last)
         });
         self.log.end_group();
-        if loose_count >= node::ITEMS_MAX {
-            self.pack_loose_entries(stream);
+        if let Some((_, _, fields)) = new {
+            self.pack_if_node_is_full(stream, fields);
         }
         Ok(())
     }
@@ -138,36 +137,13 @@ impl Shard {
 mod tests {
     use std::{collections::VecDeque, ops::ControlFlow};
 
-    use eagle_resp::{OwnedArgs, Protocol, Reply};
-
     use super::*;
-    use crate::{
-        call::{Call, UnixMs},
-        command::all_commands,
-        shard::ShardConfig,
-    };
+    use crate::{call::UnixMs, shard::ShardConfig, tests::execute};
 
     const DB: DbId = DbId(0);
     const NOW: UnixMs = UnixMs(1);
     /// `stream-node-max-entries`. The entries of the test are too small for the limit on bytes.
     const NODE_ENTRIES: usize = 100;
-
-    fn execute(shard: &mut Shard, line: &str) {
-        let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        let spec = all_commands().find(|spec| line.split(' ').next() == Some(spec.name)).unwrap();
-        let mut out = Vec::new();
-        let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
-        shard.execute(&mut Call {
-            spec,
-            args,
-            db: DB,
-            now: NOW,
-            first_key_hash: None,
-            sources: &[],
-            reply,
-        });
-        assert!(out[0] != b'-', "{line}: {}", out.escape_ascii());
-    }
 
     /// Runs a random command on a stream of at least 400 entries, and on the list of their IDs.
     fn change(shard: &mut Shard, model: &mut VecDeque<u64>, ms: u64, rng: &mut fastrand::Rng) {
@@ -187,7 +163,7 @@ mod tests {
                 (format!("xadd s MAXLEN ~ {len_max} {ms} f v"), nodes * NODE_ENTRIES)
             }
         };
-        execute(shard, &line);
+        execute(shard, &line, NOW);
         model.drain(..trimmed);
     }
 
@@ -199,7 +175,7 @@ mod tests {
             let config = ShardConfig { is_memory_only, ..ShardConfig::default() };
             let (mut shard, mut model) =
                 (Shard::new(config).unwrap(), (1..=400).collect::<VecDeque<u64>>());
-            model.iter().for_each(|ms| execute(&mut shard, &format!("xadd s {ms} f v")));
+            model.iter().for_each(|ms| execute(&mut shard, &format!("xadd s {ms} f v"), NOW));
             for ms in 1000..5000 {
                 change(&mut shard, &mut model, ms, &mut rng);
                 if ms % 1000 == 0 {
@@ -219,5 +195,34 @@ mod tests {
             }
             shard.check().expect("the log's accounts");
         }
+    }
+
+    #[test]
+    fn entries_of_any_size_are_read_as_they_were_added() {
+        // Loose entries, nodes and long entries follow each other in any order.
+        let mut rng = fastrand::Rng::with_seed(3);
+        let (mut shard, mut model) = (Shard::new(ShardConfig::default()).unwrap(), VecDeque::new());
+        let mut len_max = 0;
+        for ms in 1..6000 {
+            if ms % 40 == 1 {
+                len_max = [20, 300, 520, 1100][rng.usize(..4)];
+            }
+            let body = "v".repeat(rng.usize(len_max / 2..len_max));
+            execute(&mut shard, &format!("xadd s MAXLEN 200 {ms} f {body}"), NOW);
+            model.push_back((ms, body.len()));
+            model.drain(..model.len().saturating_sub(200));
+            if ms % 500 == 0 {
+                shard.reload();
+            }
+            if ms % 50 == 0 {
+                let (found, mut entries) = (shard.find(DB, shard.key(b"s"), NOW), VecDeque::new());
+                shard.stream(found).unwrap().for_each_from_index(0, |id, fields| {
+                    entries.push_back((id.ms, fields.iter().last().unwrap().len()));
+                    ControlFlow::Continue(())
+                });
+                assert!(entries == model, "{ms}");
+            }
+        }
+        shard.check().expect("the log's accounts");
     }
 }

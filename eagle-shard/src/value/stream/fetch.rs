@@ -44,7 +44,7 @@ impl<'a> StreamView<'a> {
                 Some(fields) if node::is_stream_entry_key(key) => {
                     // The removals may leave no loose entry, and then the watermark is the end.
                     elements.watermark(SequenceEnd::Last);
-                    fetch_append(elements, &mut changes, key, node::is_too_long_for_node(fields));
+                    fetch_append(elements, &mut changes, key, fields.len());
                 }
                 Some(_) => fetch_put(elements, &mut changes, key),
             }
@@ -61,15 +61,15 @@ impl<'a> StreamView<'a> {
     pub(super) fn fetch_ends(
         &self,
         trimmed: Range<usize>,
-        new: Option<StreamId>,
+        new: Option<(StreamId, usize)>,
         is_counted: bool,
     ) {
         let Some(elements) = self.element_fetcher().filter(|_| self.is_fetched()) else { return };
         let mut changes = elements.changes();
         changes.remove_items(trimmed);
-        if let Some(id) = new {
+        if let Some((id, bytes)) = new {
             fetch_put(elements, &mut changes, &item::METADATA_KEY);
-            fetch_append(elements, &mut changes, &id.to_bytes(), false);
+            fetch_append(elements, &mut changes, &id.to_bytes(), bytes);
         }
         if is_counted {
             add_searches(elements, &mut changes, &[]);
@@ -112,12 +112,12 @@ fn fetch_put(elements: ElementFetcher<'_>, changes: &mut ChangeFetcher<'_>, key:
     changes.add(if exists { TreeOperation::Search } else { TreeOperation::Insert }, key, &[]);
 }
 
-/// Adds a new entry, and the packing of the loose ones if that is due.
+/// Adds a new entry of at most `bytes`, and the packing of the loose ones if that may be due.
 fn fetch_append(
     elements: ElementFetcher<'_>,
     changes: &mut ChangeFetcher<'_>,
     key: &[u8],
-    is_long: bool,
+    bytes: usize,
 ) {
     let ElementFetcher { table, fetcher } = elements;
     elements.field(key);
@@ -131,7 +131,8 @@ fn fetch_append(
         elements.ranks(loose.start.saturating_sub(1)..loose.end);
         changes.remove_items(loose.start.saturating_sub(1)..loose.end);
     }
-    if is_long || table.loose_count(SequenceEnd::Last) + 1 >= node::ITEMS_MAX {
+    let count = table.loose_count(SequenceEnd::Last) + 1;
+    if !node::may_be_loose(fetcher.log(), bytes) || node::is_full(count, bytes) {
         elements.ranks(elements.loose_ranks(SequenceEnd::Last));
         changes.remove_items(elements.loose_ranks(SequenceEnd::Last));
         elements.field_with_bitmap(key);

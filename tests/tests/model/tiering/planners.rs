@@ -367,6 +367,29 @@ fn lists_sets_and_strings_do_not_stall() {
 }
 
 #[test]
+fn long_items_at_the_ends_do_not_stall() {
+    // Few of them fill a node, and the longest are never loose.
+    let load = |pair: &mut ColdPair, _| {
+        pair.load_many("RPUSH l", 150, |nth| format!("{nth:0200}"));
+        (1..150).for_each(|nth| pair.load(&format!("XADD x 1-{nth} f {nth:0200}")));
+    };
+    let templates = [
+        "RPUSH l =300",
+        "RPUSH l =490",
+        "RPUSH l =20",
+        "RPUSH l =700",
+        "LMOVE l l LEFT RIGHT",
+        "LTRIM l -13%9 -1",
+        "XADD x 1-* f =300",
+        "XADD x 1-* f =490",
+        "XADD x 1-* f =20",
+        "XADD x MAXLEN 13%9 1-* f =700",
+        "XADD x DELREF MAXLEN ~ 130 1-* f =400",
+    ];
+    run_templates(load, &templates, 400);
+}
+
+#[test]
 fn streams_with_groups_do_not_stall() {
     let load = |pair: &mut ColdPair, seed| {
         // An even seed gives all entries the same rank key as the stream's other items.

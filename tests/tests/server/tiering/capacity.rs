@@ -228,3 +228,16 @@ fn ten_times_the_memory_is_held_with_the_default_backend() {
 fn ten_times_the_memory_is_held_with_epoll() {
     hold_ten_times_the_memory("epoll");
 }
+
+#[test]
+fn long_items_that_are_added_one_by_one_share_their_index_entries() {
+    // An index entry for each would take over 25 bytes.
+    const ITEMS: usize = 10_000;
+    let mut server = TieredServer::start("--shards 1 --maxmemory 64mb");
+    for command in ["RPUSH list", "XADD stream * field"] {
+        let before = server.info("used_memory_overhead");
+        server.conn.run_pipeline(vec![format!("{command} {}", "v".repeat(600)); ITEMS]);
+        let per_item = (server.info("used_memory_overhead") - before) as usize / ITEMS;
+        assert!(per_item < 12, "{per_item} bytes after {command}");
+    }
+}

@@ -151,7 +151,7 @@ impl Shard {
         items: &[&[u8]],
     ) -> Result<(), Error> {
         let elements = self.collections.get(id);
-        if elements.should_pack(end, items) {
+        if elements.should_pack(&self.log, end, items) {
             return self.append_items_as_nodes(id, end, items);
         }
         let (position, pop_cursor) = (next_position(elements, &self.log, end), elements.pop_cursor);

@@ -26,7 +26,7 @@ impl CollectionView<'_> {
     pub(crate) fn fetch_push_pop_size(&self, items: &[&[u8]]) {
         let Some(elements) = self.element_fetcher() else { return };
         for end in [SequenceEnd::First, SequenceEnd::Last] {
-            if elements.table.should_pack(end, items) {
+            if elements.table.should_pack(elements.fetcher.log(), end, items) {
                 fetch_loose(elements, end);
             }
         }
@@ -41,7 +41,7 @@ fn fetch_loose(elements: ElementFetcher<'_>, end: SequenceEnd) {
 
 fn fetch_push(elements: ElementFetcher<'_>, end: SequenceEnd, items: &[&[u8]]) {
     let ElementFetcher { table, fetcher } = elements;
-    if table.should_pack(end, items) {
+    if table.should_pack(fetcher.log(), end, items) {
         return fetch_packing(elements, end, items);
     }
     if table.loose_count(end) > 0 || fetcher.has_all(|| elements.watermark(end)) {
