@@ -15,6 +15,9 @@
 //! A large pool may have hundreds of thousands of extents. Searches then examine a
 //! *sample*, every nth extent, and the next sample only if they find nothing.
 
+mod death_rate;
+
+use self::death_rate::DeathRates;
 use super::tombstone::{TombstoneFloors, needs_tombstone};
 use super::{AppendTarget, Log, RecordSizes};
 use crate::domain::StreamedLines;
@@ -23,7 +26,7 @@ use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordKind, RecordLayout};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 /// The minimum size of a sample, in extents.
 const SAMPLE_EXTENTS: usize = 1024;
@@ -39,6 +42,7 @@ pub(super) struct ExtentSampler {
     pub(super) tombstone_round: Cell<usize>,
     /// Earlier tombstone floors, and how often they may still be used.
     pub(super) floors: Cell<Option<(TombstoneFloors, usize)>>,
+    death_rates: RefCell<DeathRates>,
 }
 
 /// How to choose among the extents that have enough dead bytes.
@@ -57,13 +61,18 @@ pub enum CompactionPolicy {
     GreedyForMemory,
 }
 
-/// The waste ([`CompactionPolicy::CostBenefit`]) from which an extent is worth its copies.
+/// The waste ([`CompactionPolicy::CostBenefit`]), in turnovers, from which an extent is worth its
+/// copies. Its waste is first divided by the rate at which its records are dying, which is 1 for
+/// average ones.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyPrices {
+    /// The bytes that die in a turnover: about as many as are live.
+    pub turnover: f64,
     /// For any extent.
     pub usual: f64,
-    /// For one with four dead bytes for each of data. Its tombstones may take as much as the dead
-    /// bytes: they wait for similar extents, so waiting for them would delay all.
+    /// For one with four dead bytes for each of data, times that rate, if the result is lower. Its
+    /// tombstones may take as much as the dead bytes: they wait for similar extents, so waiting
+    /// for them would delay all.
     pub nearly_dead: f64,
 }
 
@@ -162,14 +171,13 @@ impl Log {
     /// ([`Log::compaction_skips_pinned`]). Their space stays in use, so the copies would only add
     /// to it.
     pub fn pick_victim(&self, policy: CompactionPolicy, dead_percent_min: u8) -> Option<ExtentId> {
-        let prices = CopyPrices { usual: 0.0, nearly_dead: 0.0 };
-        self.search_victim(policy, dead_percent_min, prices, self.sample_count())
+        self.search_victim(policy, dead_percent_min, None, self.sample_count())
     }
 
     /// The same by [`CompactionPolicy::CostBenefit`], among those whose waste exceeds their price.
     /// It examines only one sample, because usually there is none.
     pub fn pick_overdue(&self, prices: CopyPrices) -> Option<ExtentId> {
-        self.search_victim(CompactionPolicy::CostBenefit, OVERDUE_DEAD_PERCENT_MIN, prices, 1)
+        self.search_victim(CompactionPolicy::CostBenefit, OVERDUE_DEAD_PERCENT_MIN, Some(prices), 1)
     }
 
     /// A number that changes when a failed search for a victim is worth repeating.
@@ -183,7 +191,7 @@ impl Log {
         &self,
         policy: CompactionPolicy,
         dead_percent_min: u8,
-        prices: CopyPrices,
+        prices: Option<CopyPrices>,
         samples: usize,
     ) -> Option<ExtentId> {
         // For each extent, the version below which its tombstones are no longer needed.
@@ -194,26 +202,35 @@ impl Log {
             CompactionPolicy::GreedyUnpinned => self.has_view_with_deferred_recall(),
             CompactionPolicy::GreedyForMemory => self.file.is_none() || self.is_nearly_full(),
         };
-        let rate = |(id, extent): (ExtentId, &Extent)| {
+        let mut death_rates = self.sampler.death_rates.borrow_mut();
+        let mut rate = |(id, extent): (ExtentId, &Extent)| {
             let dead = floors.bytes_dead(id, extent);
             let (live, dead) = (extent.used_bytes - dead, dead + self.bytes_unused(extent));
             if dead == 0 || dead * 100 < (live + dead) * u64::from(dead_percent_min) {
                 return None;
             }
-            let score = match policy {
+            let mut score = match policy {
                 CompactionPolicy::CostBenefit => {
                     self.mean_time_dead(extent) * dead as f64 / live.max(1) as f64
                 }
                 _ => dead as f64,
             };
-            let data = extent.live_bytes - extent.tombstone_bytes;
-            let price = if dead >= live.max(4 * data) { prices.nearly_dead } else { prices.usual };
-            let is_candidate =
-                score >= price && !(skips_pinned && self.is_viewed(id)) && self.can_walk(id);
+            if let Some(CopyPrices { turnover, usual, nearly_dead }) = prices {
+                let death_rate = death_rates.measure((id, extent), self.bytes_died, turnover);
+                let data = extent.live_bytes - extent.tombstone_bytes;
+                let is_nearly_dead = dead >= live.max(4 * data);
+                let price =
+                    if is_nearly_dead { usual.min(nearly_dead * death_rate) } else { usual };
+                score /= death_rate;
+                if score < price * turnover {
+                    return None;
+                }
+            }
+            let is_candidate = !(skips_pinned && self.is_viewed(id)) && self.can_walk(id);
             is_candidate.then_some((id, score))
         };
         (0..samples).find_map(|_| {
-            let candidates = self.next_sample(&self.sampler.victim_round).filter_map(rate);
+            let candidates = self.next_sample(&self.sampler.victim_round).filter_map(&mut rate);
             candidates.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(id, _)| id)
         })
     }
@@ -614,6 +631,23 @@ mod tests {
             .collect();
         more.iter().for_each(|offset| log.mark_dead(*offset));
         assert_eq!(log.pick_victim(CompactionPolicy::Greedy, 20), Some(young));
+    }
+
+    #[test]
+    fn an_extent_is_not_overdue_while_its_records_are_dying() {
+        // Half of each extent of copies is dead. The oldest has the most waste, but then loses more.
+        let (mut log, all) = log(false, 1);
+        let copies = Vec::from_iter(all.iter().map(|offset| log.relocate(*offset, 0).unwrap()));
+        copies.iter().skip(1).step_by(2).for_each(|offset| log.mark_dead(*offset));
+        let live = Vec::from_iter(copies.into_iter().step_by(2));
+        let prices = CopyPrices { turnover: 100e3, usual: 0.4, nearly_dead: 0.05 };
+        let oldest = log.extent_of(live[0]);
+        assert_eq!(log.pick_overdue(prices), Some(oldest));
+        live[..100].iter().for_each(|offset| log.mark_dead(*offset));
+        assert_eq!(log.pick_victim(CompactionPolicy::CostBenefit, 20), Some(oldest));
+        assert!(log.pick_overdue(prices).is_some_and(|victim| victim != oldest));
+        live[1400..].iter().for_each(|offset| log.mark_dead(*offset));
+        assert_eq!(log.pick_overdue(prices), Some(oldest), "the rest has stayed");
     }
 
     #[test]

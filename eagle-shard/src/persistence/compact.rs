@@ -45,7 +45,7 @@ use crate::{
     background::debt::Debt,
     call::UnixMs,
     dash::{HashedKey, LookupHint},
-    memory::evict::EvictThreshold,
+    memory::{evict::EvictThreshold, footprint::RESIDENT_FREE_DIVISOR},
     shard::Shard,
 };
 use smallvec::SmallVec;
@@ -392,8 +392,7 @@ impl Shard {
 
     /// Sets how many free extents keep their memory for reuse.
     pub(crate) fn limit_resident_free(&mut self) {
-        // A freed extent of a file is reusable only after two syncs. At a low rate none is kept:
-        // faulting in its pages takes less than a percent of a core.
+        // A freed extent of a file is reusable only after two syncs.
         let (load, extent) = (&self.compactor.write_load, self.config.extent_size as u64);
         let needed = match self.config.is_memory_only {
             true => u64::MAX,
@@ -403,7 +402,7 @@ impl Shard {
                 .next_multiple_of(extent)
                 .min(EXTENTS_MIN * extent)
                 .max(load.recent_bytes()),
-            false => load.recent_bytes(),
+            false => load.spare_bytes(self.log.usage().bytes_live / RESIDENT_FREE_DIVISOR),
         };
         let resident = needed.min(self.resident_free_bytes_max());
         self.log.set_resident_limit((resident >> extent.ilog2()) as usize);

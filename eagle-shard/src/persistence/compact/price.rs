@@ -4,18 +4,22 @@
 //! copies of its live records. It is *overdue* when the first has exceeded the second:
 //!
 //! ```text
-//!  dead bytes × the mean time since they died  ≥  price × live bytes
+//!  dead bytes × the mean time since they died  ≥  price × live bytes × their death rate
 //! ```
 //!
 //! Time is in *turnovers*: one has passed when as many bytes have died as the log has live ones. So
 //! the extents of a few hot keys go almost at once, however much cold data there is. Cold extents
-//! go at a small share of dead bytes, but rarely. The head of a queue dies before it is overdue.
+//! go at a small share of dead bytes, but rarely.
+//!
+//! The death rate is 1 for average records, and is measured for each extent. It lets the
+//! oldest nodes of capped collections die by themselves. Their copies would die just as soon, and
+//! leave dead space among those of younger records, which would be copied again for it.
 //!
 //! Uniform overwrites are the worst case:
 //!
 //! ```text
 //!  price   dead share of a victim   of the log   bytes written for one
-//!  0.16    38 %                     21 %         2.6
+//!  0.15    37 %                     21 %         2.7
 //!  0.4     50 %                     28 %         2
 //!  1       63 %                     37 %         1.6
 //!  4       80 %                     50 %         1.25
@@ -23,22 +27,19 @@
 
 use eagle_pmem::{CopyPrices, ExtentId};
 
-use super::EXTENTS_MIN;
+use super::{EXTENTS_MIN, write_load::MODERATE_WRITE_RATE};
 use crate::shard::Shard;
 
 /// The price while the core and the disk have time.
 const PRICE_USUAL: f64 = 0.4;
 /// The same once dead space takes the shard beyond its share of `maxmemory`.
-const PRICE_MIN: f64 = 0.16;
+const PRICE_MIN: f64 = 0.15;
 /// The price of an extent that is nearly dead, under any load. It only spares those that are dying.
 const PRICE_NEARLY_DEAD: f64 = 0.05;
 /// The price on a busy core. With a pool, overwriting one of 300,000 keys in pipelines of 32 takes
 /// 0.72 us of CPU time at the second, and 0.82 at the first.
 const PRICE_BUSY_IN_MEMORY: f64 = 1.0;
 const PRICE_MAX: f64 = 4.0;
-/// Above this rate of the node's writes, in bytes a second, the price rises with its square. The
-/// copies then take about the same bandwidth at any rate, and leave the rest to clients.
-const MODERATE_WRITE_RATE: f64 = (16 << 20) as f64;
 
 /// Dead records, and likewise tombstones, may take this percentage of their sum with the data.
 /// Above it, extents are compacted at any price. Dropping tombstones may copy all data.
@@ -92,10 +93,8 @@ impl Shard {
         let dead_percent = if price <= PRICE_USUAL { DEAD_PERCENT_MAX_USUAL } else { percent };
         let bound = tolerated.max(settled * dead_percent / 100);
         let is_late = usage.bytes_dead - pending > bound && !self.log.compaction_skips_pinned();
-        let prices = CopyPrices {
-            usual: if is_late { 0.0 } else { price * turnover },
-            nearly_dead: if is_late { 0.0 } else { PRICE_NEARLY_DEAD * turnover },
-        };
+        let usual = if is_late { 0.0 } else { price };
+        let prices = CopyPrices { turnover, usual, nearly_dead: PRICE_NEARLY_DEAD };
         self.log.pick_overdue(prices).or_else(|| {
             let is_due = usage.bytes_tombstones > (2 * small).max(usage.bytes_live * percent / 100)
                 && !self.log.compaction_skips_pinned();
@@ -125,9 +124,10 @@ impl Shard {
             (false, true) => PRICE_BUSY_IN_MEMORY,
             (false, false) => PRICE_MAX,
             (true, false) => {
-                // The shards share a disk.
+                // The shards share a disk. Above a moderate rate, the price rises with its square,
+                // so that the copies take about the same bandwidth, and leave the rest to clients.
                 let rate = self.compactor.write_load.rate() * u64::from(self.config.shard_count);
-                let load = (rate as f64 / MODERATE_WRITE_RATE).max(1.0);
+                let load = (rate as f64 / MODERATE_WRITE_RATE as f64).max(1.0);
                 // A cache always exceeds its share, so its operator has planned for that.
                 let is_short = self.exceeds_memory_share() && !self.evicts_during_compaction();
                 let price = if is_short { PRICE_MIN } else { PRICE_USUAL };

@@ -7,6 +7,7 @@ use crate::{
     WorkBudget,
     call::DbId,
     shard::ShardConfig,
+    tests::execute,
     value::{HASH, StringEncoding},
 };
 
@@ -97,11 +98,46 @@ fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
         run_until_idle(&mut shard, UnixMs(now.0 + QUIET_MS));
         let usage = shard.usage();
         assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * percent, "{usage:?}");
-        assert!(usage.log_free_bytes > 0, "free extents are retained for reuse: {usage:?}");
+        // A pool of this size retains free extents only for faster writes.
+        assert_eq!(usage.log_free_bytes > 0, in_place, "{usage:?}");
         run_until_idle(&mut shard, UnixMs(now.0 + PURGE_AFTER_MS));
         assert_eq!(shard.usage().log_free_bytes, 0);
         shard.check().expect("the log's accounts");
     }
+}
+
+#[test]
+fn a_small_pool_retains_free_extents_only_under_fast_writes() {
+    // Ten keys are overwritten for a second, at 8 or 40 MB a second.
+    for (writes, is_retained) in [(2000, false), (10_000, true)] {
+        let (mut shard, now) = (shard(false), UnixMs(1_700_000_000_000));
+        for step in 0..writes {
+            execute(&mut shard, &format!("set {} {}", step % 10, "v".repeat(4000)), now);
+        }
+        run_until_idle(&mut shard, now);
+        assert_eq!(shard.usage().log_free_bytes > 0, is_retained, "{writes} writes");
+        run_until_idle(&mut shard, UnixMs(now.0 + PURGE_AFTER_MS));
+        assert_eq!(shard.usage().log_free_bytes, 0);
+    }
+}
+
+#[test]
+fn hot_keys_beside_cold_data_leave_little_dead_space() {
+    // A twentieth of the keys is overwritten, so their records die at twenty times the mean rate.
+    const HOT_KEYS: u32 = 2000;
+    let (mut shard, mut now) = (shard(false), UnixMs(1_700_000_000_000));
+    let (mut rng, mut peak_bytes) = (fastrand::Rng::with_seed(1), 0);
+    for step in 0..50 * HOT_KEYS {
+        let key = if step < 20 * HOT_KEYS { step } else { rng.u32(..HOT_KEYS) };
+        execute(&mut shard, &format!("set {key} {}", "v".repeat(1000)), now);
+        if step % 50 == 49 {
+            now.0 += 10;
+            run_until_idle(&mut shard, now);
+            peak_bytes = peak_bytes.max(shard.usage().log_dead_bytes);
+        }
+    }
+    println!("TMP {peak_bytes}");
+    assert!(peak_bytes < 2500 * u64::from(HOT_KEYS), "{peak_bytes} bytes");
 }
 
 #[test]
@@ -155,6 +191,42 @@ fn dead_space_after_a_bulk_load_stays_near_its_steady_state() {
         }
     }
     assert!((25..=30).contains(&peak_percent), "{peak_percent} %");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_items_of_capped_collections_are_copied_at_most_once() {
+    // A short item is written alone and in a node, which compaction separates from the dead
+    // records around it. A long one is written once. The oldest extents die without copies.
+    const KEYS: u32 = 200;
+    const ITEMS: u32 = 300 * KEYS;
+    let stream = ["xadd # MAXLEN ~ 300 * body @"].as_slice();
+    let list = ["lpush # @", "ltrim # 0 299"].as_slice();
+    for (lines, len, written_max) in [(stream, 200, 830), (list, 200, 750), (list, 700, 1000)] {
+        let config = ShardConfig { extent_size: 512 << 10, ..ShardConfig::default() };
+        let (mut shard, mut now) = (Shard::new(config).unwrap(), UnixMs(1_700_000_000_000));
+        let (mut rng, mut start, mut peak_percent) = (fastrand::Rng::with_seed(1), 0, 0);
+        for step in 0..4 * ITEMS {
+            let (key, item) = (rng.u32(..KEYS).to_string(), "v".repeat(len));
+            for line in lines {
+                execute(&mut shard, &line.replace('#', &key).replace('@', &item), now);
+            }
+            if step % 50 == 49 {
+                now.0 += 50;
+                run_until_idle(&mut shard, now);
+            }
+            let usage = shard.log.usage();
+            if step <= 2 * ITEMS {
+                start = shard.log_position().raw();
+            } else {
+                peak_percent = peak_percent.max(usage.bytes_dead * 100 / usage.bytes);
+            }
+        }
+        let written = (shard.log_position().raw() - start) / u64::from(2 * ITEMS);
+        println!("TMP {written} {peak_percent}");
+        assert!(written <= written_max, "{written} bytes for {len} by {lines:?}");
+        assert!(peak_percent < 28, "{peak_percent} % are dead with {len} bytes by {lines:?}");
+    }
 }
 
 #[test]

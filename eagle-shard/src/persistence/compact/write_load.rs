@@ -2,6 +2,8 @@
 
 use crate::call::UnixMs;
 
+/// The bytes a second that a core and a disk write with ease.
+pub(super) const MODERATE_WRITE_RATE: u64 = 16 << 20;
 const PERIOD_MS: u64 = 1000;
 /// The time for which appends count as recent: that of a few syncs.
 const RECENT_MS: u64 = 250;
@@ -69,6 +71,13 @@ impl WriteLoad {
     /// node's sum depends on its load and not on its number of shards.
     pub(super) fn recent_bytes(&self) -> u64 {
         self.rate() * RECENT_MS / 1000
+    }
+
+    /// The free pages that are worth keeping for the next appends. At a moderate rate, faulting in
+    /// new ones takes about a percent of a core, so only `negligible_bytes` are kept for that.
+    pub(super) fn spare_bytes(&self, negligible_bytes: u64) -> u64 {
+        let moderate = MODERATE_WRITE_RATE * RECENT_MS / 1000;
+        self.recent_bytes().saturating_sub(moderate.saturating_sub(negligible_bytes))
     }
 
     /// Whether compaction has copied less than was appended.
