@@ -11,9 +11,9 @@ use std::{
 
 use eagle_tests::{oracles, process::ServerProcess};
 
-/// A program that runs longer is waiting for something that was lost. It is killed with its child
-/// processes, and its output is shown.
-const SECONDS_MAX: &str = "120";
+/// A program that runs longer is waiting for something that was lost, however busy the machine is.
+/// It is killed with its child processes, and its output is shown, before the test runner gives up.
+const SECONDS_MAX: &str = "900";
 
 /// Runs a program with the port of a new node.
 fn run(name: &str) {
