@@ -136,7 +136,6 @@ fn hot_keys_beside_cold_data_leave_little_dead_space() {
             peak_bytes = peak_bytes.max(shard.usage().log_dead_bytes);
         }
     }
-    println!("TMP {peak_bytes}");
     assert!(peak_bytes < 2500 * u64::from(HOT_KEYS), "{peak_bytes} bytes");
 }
 
@@ -202,8 +201,9 @@ fn the_items_of_capped_collections_are_copied_at_most_once() {
     const ITEMS: u32 = 300 * KEYS;
     let stream = ["xadd # MAXLEN ~ 300 * body @"].as_slice();
     let list = ["lpush # @", "ltrim # 0 299"].as_slice();
-    for (lines, len, written_max) in [(stream, 200, 830), (list, 200, 750), (list, 700, 1000)] {
-        let config = ShardConfig { extent_size: 512 << 10, ..ShardConfig::default() };
+    for (lines, len, written_max) in [(stream, 200, 800), (list, 200, 730), (list, 700, 1000)] {
+        let config =
+            ShardConfig { extent_size: 512 << 10, is_memory_only: false, ..ShardConfig::default() };
         let (mut shard, mut now) = (Shard::new(config).unwrap(), UnixMs(1_700_000_000_000));
         let (mut rng, mut start, mut peak_percent) = (fastrand::Rng::with_seed(1), 0, 0);
         for step in 0..4 * ITEMS {
@@ -223,7 +223,6 @@ fn the_items_of_capped_collections_are_copied_at_most_once() {
             }
         }
         let written = (shard.log_position().raw() - start) / u64::from(2 * ITEMS);
-        println!("TMP {written} {peak_percent}");
         assert!(written <= written_max, "{written} bytes for {len} by {lines:?}");
         assert!(peak_percent < 28, "{peak_percent} % are dead with {len} bytes by {lines:?}");
     }

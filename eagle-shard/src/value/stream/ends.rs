@@ -201,7 +201,8 @@ mod tests {
     fn entries_of_any_size_are_read_as_they_were_added() {
         // Loose entries, nodes and long entries follow each other in any order.
         let mut rng = fastrand::Rng::with_seed(3);
-        let (mut shard, mut model) = (Shard::new(ShardConfig::default()).unwrap(), VecDeque::new());
+        let config = ShardConfig { is_memory_only: false, ..ShardConfig::default() };
+        let (mut shard, mut model) = (Shard::new(config).unwrap(), VecDeque::new());
         let mut len_max = 0;
         for ms in 1..6000 {
             if ms % 40 == 1 {
