@@ -240,11 +240,9 @@ impl StreamMeta {
         let fields =
             [last.ms, last.seq, self.entries_added, deleted.ms, deleted.seq, self.groups_created];
         let ProducerStats { duration_s, ids_max, added, duplicates } = self.producers;
-        // Each `XADD` writes this, so the parts that a stream does not use are left out.
-        match (fields, [duration_s, ids_max, added, duplicates]) {
-            ([.., 0, 0, 0], [0, 0, 0, 0]) => value(&fields[..3]),
-            (_, [0, 0, 0, 0]) => value(&fields),
-            (_, more) => value(&[&fields[..], &more].concat()),
+        match [duration_s, ids_max, added, duplicates] {
+            [0, 0, 0, 0] => value(&fields),
+            more => value(&[&fields[..], &more].concat()),
         }
     }
 }
