@@ -635,7 +635,7 @@ mod tests {
 
     #[test]
     fn an_extent_is_not_overdue_while_its_records_are_dying() {
-        // Half of each extent of copies is dead. The oldest has the most waste, but then loses more.
+        // Half of the copies are dead. The oldest extent has the most waste, but then loses more.
         let (mut log, all) = log(false, 1);
         let copies = Vec::from_iter(all.iter().map(|offset| log.relocate(*offset, 0).unwrap()));
         copies.iter().skip(1).step_by(2).for_each(|offset| log.mark_dead(*offset));
