@@ -68,6 +68,8 @@ pub enum CompactionPolicy {
 pub struct CopyPrices {
     /// The bytes that die in a turnover: about as many as are live.
     pub turnover: f64,
+    /// Whether the rates are measured. Otherwise they count as 1.
+    pub uses_death_rates: bool,
     /// For any extent.
     pub usual: f64,
     /// For one with four dead bytes for each of data, times that rate, if the result is lower. Its
@@ -215,8 +217,11 @@ impl Log {
                 }
                 _ => dead as f64,
             };
-            if let Some(CopyPrices { turnover, usual, nearly_dead }) = prices {
-                let death_rate = death_rates.measure((id, extent), self.bytes_died, turnover);
+            if let Some(CopyPrices { turnover, uses_death_rates, usual, nearly_dead }) = prices {
+                let death_rate = match uses_death_rates {
+                    true => death_rates.measure((id, extent), self.bytes_died, turnover),
+                    false => 1.0,
+                };
                 let data = extent.live_bytes - extent.tombstone_bytes;
                 let is_nearly_dead = dead >= live.max(4 * data);
                 let price =
@@ -640,7 +645,8 @@ mod tests {
         let copies = Vec::from_iter(all.iter().map(|offset| log.relocate(*offset, 0).unwrap()));
         copies.iter().skip(1).step_by(2).for_each(|offset| log.mark_dead(*offset));
         let live = Vec::from_iter(copies.into_iter().step_by(2));
-        let prices = CopyPrices { turnover: 100e3, usual: 0.4, nearly_dead: 0.05 };
+        let prices =
+            CopyPrices { turnover: 100e3, uses_death_rates: true, usual: 0.4, nearly_dead: 0.05 };
         let oldest = log.extent_of(live[0]);
         assert_eq!(log.pick_overdue(prices), Some(oldest));
         live[..100].iter().for_each(|offset| log.mark_dead(*offset));

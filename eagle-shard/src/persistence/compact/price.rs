@@ -94,7 +94,10 @@ impl Shard {
         let bound = tolerated.max(settled * dead_percent / 100);
         let is_late = usage.bytes_dead - pending > bound && !self.log.compaction_skips_pinned();
         let usual = if is_late { 0.0 } else { price };
-        let prices = CopyPrices { turnover, usual, nearly_dead: PRICE_NEARLY_DEAD };
+        // A cache evicts whole extents, so the others seem to last although their turn will come.
+        let uses_death_rates = !self.evicts_during_compaction();
+        let prices =
+            CopyPrices { turnover, uses_death_rates, usual, nearly_dead: PRICE_NEARLY_DEAD };
         self.log.pick_overdue(prices).or_else(|| {
             let is_due = usage.bytes_tombstones > (2 * small).max(usage.bytes_live * percent / 100)
                 && !self.log.compaction_skips_pinned();
