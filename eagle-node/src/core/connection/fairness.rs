@@ -367,6 +367,38 @@ mod tests {
     }
 
     #[test]
+    fn long_requests_from_another_core_end_the_turn_early() {
+        // Every clock reading of the serving core exceeds the budget. Short requests are not timed.
+        static NS: AtomicU64 = AtomicU64::new(1);
+        let slow = Stopwatch(|| NS.fetch_add(TURN_BUDGET_NS, Ordering::Relaxed));
+        for (value_bytes, served_at_once) in [(100, 20..=20), (2000, 1..=3)] {
+            let shared = Arc::new(SharedState::new(Config::default(), 1, 0, 0));
+            let [mut near, mut far] =
+                [(0, Stopwatch::STOPPED), (1, slow)].map(|(id, stopwatch)| {
+                    let (peer_credit, message_bytes_max) = (64, 1 << 20);
+                    let small = CoreConfig::small(id, 2);
+                    let config = CoreConfig { stopwatch, peer_credit, message_bytes_max, ..small };
+                    Core::new(&config, Arc::clone(&shared)).expect("memory for a shard")
+                });
+            let (now, actions) = (TurnTime::default(), &mut CoreActions::default());
+            let (conn, peer) = (PIPELINING, PeerAddr::Unix { path: String::new() });
+            near.step(CoreEvent::Accepted { conn, peer, fd: 0 }, now, actions);
+            let is_far = |key: &String| near.colocation.shard_of_key(key.as_bytes()) == far.id;
+            let keys = (0..).map(|number| format!("k{number}")).filter(is_far).take(20);
+            let lines = keys.map(|key| format!("SET {key} {}\r\n", "v".repeat(value_bytes)));
+            let bytes = &mut String::from_iter(lines).into_bytes();
+            near.step(CoreEvent::Received { conn, bytes }, now, actions);
+            near.end_turn(now, actions);
+            let (_, message) = actions.messages.pop().expect("a message");
+            far.step(CoreEvent::Message { from: near.id, message }, now, actions);
+            let keys = |core: &Core| core.shard().len(eagle_shard::call::DbId(0));
+            assert!(served_at_once.contains(&keys(&far)), "{} of {value_bytes} B", keys(&far));
+            (0..20).for_each(|_| far.end_turn(now, actions));
+            assert_eq!(keys(&far), 20);
+        }
+    }
+
+    #[test]
     fn large_migration_requests_run_one_at_a_time() {
         // The first request of a turn reveals the request size. Small requests fill whole batches.
         let turns = [(0, 0), (1, 11 << 10), (3, 3 << 20), (1, 4 << 10), (1, 100), (33, 3300)];

@@ -53,6 +53,8 @@ use crate::{
 
 /// Messages with up to this many requests are prefetched together.
 const SHORT_MESSAGE_REQUESTS: usize = 4;
+/// A longer request may have hundreds of elements, so a batch of them would take milliseconds.
+const LONG_REQUEST_BYTES: usize = 1 << 10;
 
 impl PeerLinks {
     /// Whether the large responses of this turn should be sent before more are produced.
@@ -243,6 +245,7 @@ impl Core {
         // A pipeline is sampled as on one shard, however few of its requests a message has.
         let is_pipelined = requests[0].meta.role != PipelineRole::Single;
         self.metrics.timing.start_batch(if is_pipelined { usize::MAX } else { requests.len() });
+        let are_long = message.request_bytes() > message.requests.len() * LONG_REQUEST_BYTES;
         for (index, request) in requests.iter().enumerate() {
             let args = message.args(request);
             let before = self.peers.response_bytes(from);
@@ -258,7 +261,7 @@ impl Core {
                 sampled = index + 1;
             }
             if self.peers.is_response_quota_exhausted()
-                || request.meta.spec.work.may_be_slow() && self.is_turn_over_budget()
+                || (are_long || request.meta.spec.work.may_be_slow()) && self.is_turn_over_budget()
             {
                 requests = &requests[..=index];
                 break;
