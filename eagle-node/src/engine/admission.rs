@@ -115,7 +115,6 @@ impl ShardEngine {
         // The shard must not evict locked keys while it frees space.
         self.protect_locked_keys();
         let admitted = self.run_removals(|shard| shard.admit_write(bytes));
-        self.propagate_removals();
         self.request_remote_eviction();
         if source.is_replayed() { Ok(()) } else { admitted.or(Err(WriteRefusal::Memory)) }
     }
@@ -131,6 +130,7 @@ impl ShardEngine {
         if let Some(first) = first_change {
             self.assert_changes_are_isolated(None, first);
         }
+        self.propagate_removals();
         result
     }
 

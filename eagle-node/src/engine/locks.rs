@@ -651,6 +651,7 @@ impl ShardEngine {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
+        self.assert_removals_are_propagated();
         let writes = context.meta.spec.writes();
         if kind.locks_all() {
             self.locks.lock_all_keys(Some(client), writes);

@@ -116,6 +116,22 @@ fn expiring_requests(_: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<V
     lines.split(';').map(|line| line.split(' ').map(Vec::from).collect()).collect()
 }
 
+/// The same for keys and fields that expire in the background, just before a command that locks
+/// them, reads them from another shard, or yields.
+fn background_requests(_: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>> {
+    let ([a, b, c], ms) = ([0; 3].map(|_| rng.u8(..7)), rng.u8(1..60));
+    let script = "redis.call('STRLEN',KEYS[1])for\ti=1,150000\tdo\tend";
+    let lines = match rng.u8(..10) {
+        0..2 => format!("SADD s{a} {ms};PEXPIRE s{a} {ms}"),
+        2..4 => format!("HSET h{a} f 1 g 2;HPEXPIRE h{a} {ms} FIELDS 1 f"),
+        4 => format!("SADD s{a} 0;PERSIST s{a};HSET h{b} f 3"),
+        5 => format!("EVAL_RO {script} 1 other;EVAL_RO {script} 1 other"),
+        6 | 7 => "MULTI;SWAPDB 0 1;EXEC".to_owned(),
+        _ => format!("SUNIONSTORE d{} s{a} s{b} s{c}", rng.u32(..)),
+    };
+    lines.split(';').map(|line| line.split(' ').map(Vec::from).collect()).collect()
+}
+
 /// The same for a cache, in which a check of `maxmemory` evicts just before a script that yields.
 fn evicting_requests(_: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>> {
     let [a, b] = [0; 2].map(|_| rng.u8(..24));
@@ -210,9 +226,15 @@ fn has_error(value: &RespValue) -> bool {
     }
 }
 
-/// Runs writes on all cores, then applies the stream to another node. Returns the number of keys
-/// and of evictions.
-fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> (usize, u64) {
+/// What a run has left and propagated.
+struct ReplayCounts {
+    keys: usize,
+    evictions: u64,
+    deletes: u64,
+}
+
+/// Runs writes on all cores, then applies the stream to another node.
+fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> ReplayCounts {
     let params = params(seed);
     let mut sim = SimNode::with_config(params.clone(), config.clone());
     start_stream(&mut sim);
@@ -247,6 +269,8 @@ fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> (us
     stream.extend(encode(&[b"PING"]));
     let mut replica =
         SimNode::new(SimParams { cores: 1, is_durable: false, credit: 64, ring: 16, ..params });
+    // Only the stream may remove keys there.
+    replica.wall_clock = Some(replica.now().unix);
     let at = replica.connect(0);
     replica.deliver(at, &stream);
     let ended =
@@ -254,6 +278,7 @@ fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> (us
     assert!(ended, "EAGLE_SEED={seed}: the stream ends");
     let errors: Vec<RespValue> = replies(&replica, at).into_iter().filter(has_error).collect();
     assert!(errors.is_empty(), "EAGLE_SEED={seed}: {errors:?}");
+    replica.wall_clock = Some(sim.now().unix);
     let on_replica = dump_keys(&mut replica);
     let differ: Vec<_> = on_primary.iter().filter(|line| !on_replica.contains(line)).collect();
     let extra: Vec<_> = on_replica.iter().filter(|line| !on_primary.contains(line)).collect();
@@ -261,7 +286,9 @@ fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> (us
         differ.is_empty() && extra.is_empty(),
         "EAGLE_SEED={seed}: only primary {differ:#?}, only replica {extra:#?}"
     );
-    (on_primary.len(), sim.cores.iter().map(|core| core.shard().stats.evicted).sum())
+    let evictions = sim.cores.iter().map(|core| core.shard().stats.evicted).sum();
+    let deletes = stream.windows(7).filter(|bytes| bytes == b"\r\nDEL\r\n").count() as u64;
+    ReplayCounts { keys: on_primary.len(), evictions, deletes }
 }
 
 #[test]
@@ -269,7 +296,7 @@ fn applying_the_stream_reproduces_the_data() {
     // Many clients concurrently run cross-shard commands, transactions and scripts, with random
     // delays between cores.
     let keys: Vec<usize> =
-        seeds(0..30).map(|seed| run_and_replay(seed, &Config::default(), requests).0).collect();
+        seeds(0..30).map(|seed| run_and_replay(seed, &Config::default(), requests).keys).collect();
     assert!(keys.iter().sum::<usize>() > 5 * keys.len(), "{keys:?} keys were compared");
 }
 
@@ -285,6 +312,11 @@ fn an_expiry_that_a_reader_finds_is_propagated_before_later_writes() {
 }
 
 #[test]
+fn a_background_expiry_is_propagated_before_later_commands() {
+    seeds(0..30).for_each(|seed| _ = run_and_replay(seed, &Config::default(), background_requests));
+}
+
+#[test]
 fn evictions_are_propagated_to_replicas() {
     // Also while another client's transaction or script has locked the key.
     let config = Config {
@@ -293,9 +325,12 @@ fn evictions_are_propagated_to_replicas() {
         ..Config::default()
     };
     let evicted: Vec<u64> =
-        seeds(0..20).map(|seed| run_and_replay(seed, &config, requests).1).collect();
+        seeds(0..20).map(|seed| run_and_replay(seed, &config, requests).evictions).collect();
     assert!(evicted.iter().sum::<u64>() > evicted.len() as u64, "{evicted:?} keys were evicted");
-    seeds(0..30).for_each(|seed| _ = run_and_replay(seed, &config, evicting_requests));
+    for seed in seeds(0..30) {
+        let counts = run_and_replay(seed, &config, evicting_requests);
+        assert_eq!(counts.deletes, counts.evictions, "EAGLE_SEED={seed}: each is propagated once");
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@
 //! - A multi-step command, an `EXEC` or a script propagates its changes as one transaction. The
 //!   thread buffers them until the coordinating core sends [`StreamEvent::TransactionEnd`], before
 //!   the unlock.
+//! - An expiry or eviction outside a command is propagated at once, in no transaction.
 //! - A transaction's removal of a key that it names, or has locked exclusively, is propagated in
 //!   order. Any other removal of a locked key is propagated with the transaction's next command on
 //!   the key, or else after the transaction.
@@ -227,8 +228,9 @@ impl ShardEngine {
         }
     }
 
-    /// Propagates what an admission has removed. The changes are only collected with a later
-    /// command, which may lock other keys, belong to a transaction, or run on another shard.
+    /// Propagates what an admission or background work has removed. Their changes are only
+    /// collected later, perhaps with a command that has locked those keys, belongs to a
+    /// transaction, or follows one that has read them from another shard.
     #[inline]
     pub(super) fn propagate_removals(&mut self) {
         if self.replication.is_on && self.shard.has_changes() {
@@ -236,6 +238,17 @@ impl ShardEngine {
             self.replication.propagated_removals =
                 self.shard.changes().expirations_and_evictions().count();
         }
+    }
+
+    /// Asserts, before a command or a lock, that no earlier removal is left to be propagated.
+    #[inline]
+    pub(super) fn assert_removals_are_propagated(&self) {
+        debug_assert!(
+            !self.replication.is_on
+                || self.shard.changes().expirations_and_evictions().count()
+                    == self.replication.propagated_removals,
+            "a removal outside a command is propagated at once"
+        );
     }
 
     fn propagate_changes(
@@ -432,6 +445,7 @@ impl ShardEngine {
         } else if !self.replication.is_on && replicas.streams_without_cut() {
             self.replication.is_on = true;
             self.update_change_filter();
+            self.propagate_removals();
         }
     }
 

@@ -24,6 +24,7 @@ mod replicas;
 mod replies;
 mod rewind;
 mod shards;
+mod stream;
 mod tiering;
 mod tombstones;
 mod users;
@@ -69,6 +70,7 @@ fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
         .chain(replies::MUTATIONS)
         .chain(rewind::MUTATIONS)
         .chain(shards::MUTATIONS)
+        .chain(stream::MUTATIONS)
         .chain(tiering::MUTATIONS)
         .chain(tombstones::MUTATIONS)
         .chain(users::MUTATIONS)
