@@ -415,7 +415,7 @@ fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 /// Describes each key argument that this core owns. Returns the descriptions with their argument
 /// indexes.
 fn describe_keys(
-    core: &mut Core,
+    core: &Core,
     call: &CoreCall<'_>,
     describe: impl Fn(&Core, eagle_shard::keyspace::FoundKey) -> String,
 ) -> Vec<(usize, String)> {
@@ -425,7 +425,7 @@ fn describe_keys(
             continue;
         }
         let key = core.shard().key(bytes);
-        if let Some(found) = core.shard_mut().find(call.db, key, call.now.unix) {
+        if let Some(found) = core.shard().find_visible(call.db, key, call.now.unix) {
             descriptions.push((index, describe(core, found)));
         }
     }
@@ -616,6 +616,18 @@ mod tests {
             "{object_line}"
         );
         assert!(object_line.ends_with(" lru_seconds_idle:0\r\n"), "{object_line}");
+    }
+
+    #[test]
+    fn describing_an_expired_key_does_not_remove_it() {
+        // On a replica, only the primary may. It may have removed the TTL meanwhile.
+        let mut fixture = TestNode::new(1, allowed());
+        let client = fixture.connect(0);
+        fixture.call(client, "SET k v PX 5");
+        fixture.advance(10);
+        assert_eq!(fixture.call(client, "DEBUG OBJECT k"), "-ERR no such key\r\n");
+        fixture.call(client, "DEBUG DIGEST-VALUE k");
+        assert_eq!(fixture.key_count(None), 1);
     }
 
     #[test]

@@ -82,7 +82,6 @@ impl ShardEngine {
         references: Option<&mut ReplyReferences>,
         run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
     ) -> Result<ExecOutcome, NoReply> {
-        self.assert_removals_are_propagated();
         let mut call = shard_call(context, out);
         call.reply.references = references.filter(|_| context.meta.reply_use == ReplyUse::Client);
         let reply_start = call.reply.out.len();

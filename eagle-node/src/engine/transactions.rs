@@ -238,6 +238,7 @@ impl ShardEngine {
         client: Option<(CoreId, ConnId)>,
         spec: &CommandSpec,
     ) -> Option<TransactionId> {
+        self.assert_removals_are_propagated();
         let client = client?;
         // A snapshot is taken between two groups of records, and writes nothing.
         if self.transactions.participating.is_empty()

@@ -205,8 +205,9 @@ impl Shard {
         self.find_visible(db, key, now).map(|found| self.type_name(found))
     }
 
-    /// The entry of a visible key. Has no side effects.
-    pub(crate) fn find_visible(&self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
+    /// The entry of a visible key. Has no side effects, so it may be used outside a command.
+    #[must_use]
+    pub fn find_visible(&self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         self.find_even_if_expired(db, key).filter(|found| !self.has_expired(*found, now))
     }
 

@@ -82,7 +82,7 @@ impl Core {
                 .into_iter()
                 .map(|index| {
                     let key = self.key_at(context.args, index);
-                    wait::last_id(&mut self.engine.shard, context.meta.db, key, context.now.unix)
+                    wait::last_id(&self.engine.shard, context.meta.db, key, context.now.unix)
                 })
                 .collect(),
             _ => Vec::new(),
@@ -249,7 +249,7 @@ impl Core {
             return true;
         }
         if waiter.waits_for_many_items()
-            && !lmove::is_ready(&mut self.engine.shard, meta.spec, args, meta.db, now.unix)
+            && !lmove::is_ready(&self.engine.shard, meta.spec, args, meta.db, now.unix)
         {
             return true;
         }

@@ -217,15 +217,9 @@ pub fn blocks_for_one_item(spec: &CommandSpec) -> bool {
 }
 
 /// Whether the source has enough items to unblock the command's client.
-pub fn is_ready(
-    shard: &mut Shard,
-    spec: &CommandSpec,
-    args: Args<'_>,
-    db: DbId,
-    now: UnixMs,
-) -> bool {
+pub fn is_ready(shard: &Shard, spec: &CommandSpec, args: Args<'_>, db: DbId, now: UnixMs) -> bool {
     let Some(source) = args.get(1) else { return true };
-    let found = shard.find(db, shard.key(source), now);
+    let found = shard.find_visible(db, shard.key(source), now);
     let len =
         found.map_or(Ok(0), |found| shard.entries(&value::LIST, found).map(|list| list.len()));
     // Unblock the client so that it gets the error.

@@ -95,8 +95,8 @@ pub fn resolve_dollar_ids<'a>(
 }
 
 /// The last ID that a stream has generated.
-pub fn last_id(shard: &mut Shard, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Vec<u8> {
-    let found = shard.find(db, key, now);
+pub fn last_id(shard: &Shard, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Vec<u8> {
+    let found = shard.find_visible(db, key, now);
     let stream = found.and_then(|found| shard.stream(Some(found)).ok());
     stream
         .map_or(StreamId::ZERO, |stream| stream.metadata().last_id)
