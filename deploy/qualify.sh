@@ -36,11 +36,11 @@ tree_id() {
 # The tests and privileges of --long, with the seeds and rounds of --all.
 long() { EAGLE_LONG=0 deploy/test.sh --long "$@"; }
 
-# inject_faults FILTERSET COUNT: a round is one fault.
+# inject_faults FILTERSET ROUNDS FAULTS
 inject_faults() {
   EAGLE_ROUNDS=$2 EAGLE_CLUSTERS=4 long --steps=tests --filterset="$1" | tee "$work/output"
   # A cluster leaves out the faults that this machine cannot inject.
-  grep -qx " *$2 faults" "$work/output" || fail "the test did not count $2 faults"
+  grep -qx " *$3 faults" "$work/output" || fail "the test did not count $3 faults"
 }
 
 # check_serves PROGRAM: it stores a key in the current folder, and stops without an error.
@@ -68,9 +68,10 @@ run_part() (
     tests) long --steps=tests --filterset="$others" ;;
     epoll | pmem) deploy/test.sh --all --steps="$1" ;;
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;
-    # Seven seeds each, one for each limit that a seed can draw.
-    group-faults) inject_faults "$group_faults" 140 ;;
-    cluster-faults) inject_faults "$cluster_faults" 84 ;;
+    # Seven seeds each, one for each limit that a seed can draw. A round is one fault, and a group
+    # also loses a replica's disk after its last round.
+    group-faults) inject_faults "$group_faults" 140 147 ;;
+    cluster-faults) inject_faults "$cluster_faults" 84 84 ;;
     failing-calls) EAGLE_ROUNDS=4 long --steps=tests --filterset="$failing_calls" ;;
     regressions)
       build_server
