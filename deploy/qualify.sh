@@ -33,7 +33,7 @@ tree_id() {
   echo "$(git rev-parse HEAD)${changes:+-dirty-$(sha256sum <<<"$changes" | cut -c1-8)}"
 }
 
-# The tests and privileges of --long, with the seeds and rounds of --all.
+# The tests and privileges of --long, with only the usual seeds and rounds.
 long() { EAGLE_LONG=0 deploy/test.sh --long "$@"; }
 
 # inject_faults FILTERSET ROUNDS FAULTS

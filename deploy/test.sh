@@ -4,14 +4,15 @@
 #   deploy/test.sh [--all | --long] [FILTER]...
 #
 # Without an option, it runs the tests of `cargo test`, which need only the packages of the build.
-# --all adds format, lints, documentation, the tests with other programs, the slow tests, epoll,
-# emulated persistent memory and all seeds of the simulators. It needs cargo-nextest and micromamba.
-# --long also adds more seeds and rounds, the tests that need root or a virtual machine, the Debian
-# package, sanitizers and the oldest supported Rust. EAGLE_LONG=10 multiplies its seeds and rounds,
-# and EAGLE_LONG=0 keeps those of --all.
+# --all adds format, lints, documentation, the tests with other programs, epoll and emulated
+# persistent memory. It needs cargo-nextest and micromamba.
+# --long also adds the slow tests, more seeds and rounds, the tests that need root or a virtual
+# machine, the Debian package, sanitizers and the oldest supported Rust. EAGLE_LONG=10 multiplies
+# its seeds and rounds, and EAGLE_LONG=0 runs the usual ones: ten times the seeds of --all.
 #
-# With a FILTER, it only builds and runs the tests whose names contain it. After the build, a step
-# that fails does not stop the others; the exit code is 1 if any failed.
+# With a FILTER, it only builds and runs the tests whose names contain it. --all then includes the
+# slow ones, and runs all usual seeds. After the build, a step that fails does not stop the others;
+# the exit code is 1 if any failed.
 #
 # deploy/qualify.sh divides a run with --steps=source,epoll,pmem,tests,address,thread,package,
 # rust-version (any of them), and with nextest's --filterset=SET.
@@ -44,9 +45,11 @@ done
 if [ -z "$all" ] || [ "${#filters[@]}" -gt 0 ]; then steps=${steps:-tests}; fi
 is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
 
-if [ -n "$all" ]; then export EAGLE_ALL=1; else unset EAGLE_ALL; fi
+# CI has no time for the slow tests and for all seeds. A few selected tests do.
+with_slow=${long:-${all:+${filters[*]-}}}
+if [ -n "$with_slow" ]; then export EAGLE_ALL=1; else unset EAGLE_ALL; fi
 if [ -n "$long" ]; then export EAGLE_LONG=${EAGLE_LONG:-1}; else unset EAGLE_LONG; fi
-if [ -n "$all" ] && [ "${#filters[@]}" -eq 0 ]; then export EAGLE_TEST_OPT_LEVEL=1; fi
+if [ -n "$long" ] && [ "${#filters[@]}" -eq 0 ]; then export EAGLE_TEST_OPT_LEVEL=1; fi
 unset EAGLE_NODE_BIN
 
 # need ADVICE COMMAND...: ends the script unless the command succeeds.
@@ -129,7 +132,10 @@ profile=${long:+long} profile=${profile:-default}
 selection=(${all:+--include-ignored --skip record_facts} ${filters[@]+"${filters[@]}"})
 if [ -n "$all" ] && [ -z "$long" ]; then
   # Test runners cannot select by the reason of a mark. `tidy::` checks that these names are unique.
-  for name in $(grep -rhA1 '^#\[ignore = "long:' tests/tests | sed -n 's/^fn \(\w*\).*/\1/p'); do
+  marks='long:|slow"'
+  [ -z "$with_slow" ] || marks=long:
+  for name in $(grep -rhEA1 "^ *#\[ignore = \"($marks)" ./*/src tests/tests |
+    sed -n 's/^ *fn \(\w*\).*/\1/p'); do
     selection+=(--skip "$name")
   done
 fi
@@ -222,7 +228,7 @@ fi
 
 [ -z "${slowest-}" ] || say "the tests that took most:"$'\n'"$slowest"
 say "steps:"$'\n'"$(cat "$results")"
-[ -n "$all" ] || say "deploy/test.sh --all adds the lints, the comparisons with Redis and Valkey, client libraries and
-    applications, the slow tests, epoll, and ten times the seeds of each simulator"
+[ -n "$all" ] || say "deploy/test.sh --all adds the lints, the comparisons with Redis and Valkey, client libraries,
+    applications and epoll; --long adds the slow tests and more seeds"
 echo "$closing"
 ! grep -q '^FAILED' "$results"

@@ -674,7 +674,7 @@ fn a_shard_recovers_json_documents() {
 
 #[test]
 #[ignore = "slow"]
-fn a_shard_recovers_large_strings() {
+fn a_shard_recovers_large_strings_from_a_file() {
     // Strings of up to 300 KiB, whose chunks span runs or fill an extent, are written fully and
     // partly, patched, folded, overwritten and deleted.
     run_crash_test::<FileStorage>("a file", CrashWorkload::LargeStrings, (4, 12));

@@ -385,19 +385,18 @@ fn unsafe_appears_only_where_allowed() {
 
 #[test]
 fn the_marks_of_ignored_tests_select_their_run() {
-    // `deploy/test.sh --all` reads the name below each mark `long:`, and skips all tests whose
-    // names contain it.
+    // `deploy/test.sh --all` reads the name below each mark `long:` or `slow`, and skips all tests
+    // whose names contain it.
     let (mut names, mut long_names, mut found) = (Vec::new(), Vec::new(), Vec::new());
     for (path, text) in sources() {
         for test in text.split("#[test]\n").skip(1) {
             let (marks, rest) = test.split_once("fn ").expect("a function");
             let name = rest.split('(').next().expect("a name").to_owned();
             let has = |reason| marks.contains(&format!("#[ignore = \"{reason}"));
-            if marks.lines().last().is_some_and(|line| line.starts_with("#[ignore = \"long:")) {
+            let last = marks.trim_end().lines().last().unwrap_or_default().trim_start();
+            if last.starts_with("#[ignore = \"long:") || last == "#[ignore = \"slow\"]" {
                 long_names.push(name.clone());
-            } else if marks.contains("#[ignore")
-                && !["needs ", "slow", "records "].into_iter().any(has)
-            {
+            } else if marks.contains("#[ignore") && !["needs ", "records "].into_iter().any(has) {
                 found.push(format!("{path}: {name} has none of the marks in tests/README.md"));
             }
             names.push(name);
