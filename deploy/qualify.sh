@@ -21,20 +21,31 @@ failing_calls='test(/^failing_calls::each_call_of/)'
 controls='test(/each_mutation_is_detected|the_same_(cut_loses|faults_lose)_writes/)'
 others="not ($upgrade | $group_faults | $cluster_faults | $failing_calls | $controls)"
 
-# These would narrow what the tests do.
-unset EAGLE_{SEED,ROUNDS,KINDS,CALLS,BLESS} EAGLE_CONF_DEFAULT_{IO_BACKEND,POOL}
+# These could narrow the tests, repeat a failed one, or name another program.
+for name in ${!EAGLE_*} ${!NEXTEST_*}; do [ "$name" = EAGLE_CACHE ] || unset "$name"; done
 # The fault tests print their totals, which `inject_faults` checks.
 export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
 
 # The commit, with a hash of what is not committed.
 tree_id() {
-  local changes
+  local commit changes
+  commit=$(git rev-parse HEAD) || fail "git cannot read this clone"
   changes=$(git diff --binary HEAD && git ls-files -oz --exclude-standard | xargs -0r sha256sum)
-  echo "$(git rev-parse HEAD)${changes:+-dirty-$(sha256sum <<<"$changes" | cut -c1-8)}"
+  echo "$commit${changes:+-dirty-$(sha256sum <<<"$changes" | cut -c1-8)}"
 }
 
 # The tests and privileges of --long, with only the usual seeds and rounds.
-long() { EAGLE_LONG=0 deploy/test.sh --long "$@"; }
+long() {
+  local previous
+  previous=$(deploy/previous-release.sh --optimized)
+  EAGLE_LONG=0 EAGLE_PREVIOUS_BIN=$previous deploy/test.sh --long "$@"
+}
+
+# with_tracefs COMMAND...: system calls are counted through it, and containers do not mount it.
+with_tracefs() {
+  unshare --mount sh -c 'mountpoint -q "$0" || mount -t tracefs tracefs "$0"; exec "$@"' \
+    /sys/kernel/tracing "$@"
+}
 
 # inject_faults FILTERSET ROUNDS FAULTS
 inject_faults() {
@@ -76,8 +87,8 @@ run_part() (
     regressions)
       build_server
       previous=$(deploy/previous-release.sh --optimized)
-      cargo run --release --locked --package eagle-bench -- regressions --eagledb "$server" \
-        --previous "$previous" --json "$results/regressions.json"
+      with_tracefs cargo run --release --locked --package eagle-bench -- regressions \
+        --eagledb "$server" --previous "$previous" --json "$results/regressions.json"
       ;;
     package | address | thread) long --steps="$1" ;;
     tarball)

@@ -45,8 +45,8 @@ done
 if [ -z "$all" ] || [ "${#filters[@]}" -gt 0 ]; then steps=${steps:-tests}; fi
 is_selected() { [[ -z $steps || ,$steps, = *,$1,* ]]; }
 
-# CI has no time for the slow tests and for all seeds. A few selected tests do.
-with_slow=${long:-${all:+${filters[*]-}}}
+# CI has no time for the slow tests and for all seeds. A run with a filter or with steps has.
+with_slow=${long:-${all:+$steps}}
 if [ -n "$with_slow" ]; then export EAGLE_ALL=1; else unset EAGLE_ALL; fi
 if [ -n "$long" ]; then export EAGLE_LONG=${EAGLE_LONG:-1}; else unset EAGLE_LONG; fi
 if [ -n "$long" ] && [ "${#filters[@]}" -eq 0 ]; then export EAGLE_TEST_OPT_LEVEL=1; fi

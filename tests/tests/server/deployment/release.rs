@@ -69,23 +69,27 @@ fn the_qualification_counts_one_commit_and_repeats_no_failure() {
         fs::copy(deploy().join(name), clone.path().join("deploy").join(name)).expect("a script");
     }
     let git = |line: &str| stdout_of(Command::new("git").args(line.split(' ')).current_dir(&clone));
-    let stub = clone.path().join("deploy/test.sh");
-    fs::write(&stub, "#!/bin/sh\neval \"$STUB\"\n").expect("a script");
-    stdout_of(Command::new("chmod").arg("+x").arg(stub));
-    git("init");
-    git("add deploy");
+    for (name, body) in [("test.sh", "eval \"$STUB\""), ("previous-release.sh", "echo previous")] {
+        let stub = clone.path().join("deploy").join(name);
+        fs::write(&stub, format!("#!/bin/sh\n{body}\n")).expect("a script");
+        stdout_of(Command::new("chmod").arg("+x").arg(stub));
+    }
     let commit =
         "-c user.name=a -c user.email=a@example.com commit --no-gpg-sign --allow-empty -m a";
     let check = |argument: &str, stub: &str, expected: &str| {
         let mut script = Command::new("bash");
         script.arg(clone.path().join("deploy/qualify.sh")).arg(argument).env("STUB", stub);
+        script.env("NEXTEST_RETRIES", "5").env("EAGLE_PREVIOUS_BIN", "another");
         let output = script.env("CARGO_TARGET_DIR", target.path()).output().expect("it runs");
         let text = Vec::from_iter(output_text(&output).split_whitespace()).join(" ");
         assert!(!output.status.success() && text.contains(expected), "{expected}: {text}");
     };
+    git("init");
+    check("source", "true", "git cannot read this clone");
+    git("add deploy");
     git(commit);
-    check("source", "echo not measured: a", "source passed");
-    check("--summary", "", "not measured: a");
+    check("source", "echo not measured: $NEXTEST_RETRIES $EAGLE_PREVIOUS_BIN", "source passed");
+    check("--summary", "", "not measured: previous");
     check("tests", "false", "tests FAILED");
     check("tests", "true", "tests FAILED");
     check("epoll", "echo skipped: a", "epoll incomplete");
