@@ -46,7 +46,7 @@ package_installed() {
 # install_packages NAME...: installs those of the Debian packages that are missing.
 # A service that a package brings along is not started: the scripts start their own servers.
 install_packages() {
-  local missing=() name
+  local missing=() name lock
   if ! command -v dpkg-query >/dev/null 2>&1; then
     say "not a Debian system: install what corresponds to these yourself, should the build miss them: $*"
     return 0
@@ -55,15 +55,21 @@ install_packages() {
   [ "${#missing[@]}" -gt 0 ] || return 0
 
   say "installing Debian packages: ${missing[*]}"
+  # apt fails if another script is using it.
+  exec {lock}<"$top/deploy"
+  flock "$lock"
   for name in "${missing[@]}"; do
     if [ -z "$(apt-cache show "$name" 2>/dev/null)" ]; then
       as_root apt-get update >&2 || fail "apt-get update failed: see its words above"
       break
     fi
   done
-  apt_install "${missing[@]}" && return 0
-  say "that failed: fetching newer package lists and trying once more"
-  as_root apt-get update >&2 && apt_install "${missing[@]}" || fail "could not install: ${missing[*]}"
+  if ! apt_install "${missing[@]}"; then
+    say "that failed: fetching newer package lists and trying once more"
+    as_root apt-get update >&2 && apt_install "${missing[@]}" || fail "could not install: ${missing[*]}"
+  fi
+  flock --unlock "$lock"
+  exec {lock}<&-
 }
 
 # Installs with services held back: a policy file answers "do not start" while apt runs (only if the system has none

@@ -11,8 +11,11 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-parts=(source tests epoll pmem upgrade {group,cluster}-faults failing-calls address thread
-  regressions package tarball cargo-install image chart arm64)
+# The emulators each use one CPU for long, so they run beside the other parts. Of those, the ones
+# that often wait come first, and the one that measures comes last.
+emulated=(image arm64)
+parts=("${emulated[@]}" source upgrade {group,cluster}-faults failing-calls package tarball
+  cargo-install chart address thread epoll pmem tests regressions)
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
 group_faults='test(/^failover_group::mixed::mixed_faults/)'
 cluster_faults='test(/^cluster_faults::no_acknowledged_write/)'
@@ -138,6 +141,8 @@ record_part() {
   echo "$result $((SECONDS - start))s${notes:+$'\n'$notes}" >"$results/$1"
 }
 
+record_parts() { for part; do record_part "$part"; done; }
+
 id=$(tree_id)
 results=$CARGO_TARGET_DIR/qualify/$id
 case "$*" in
@@ -145,11 +150,14 @@ case "$*" in
   --summary) set -- ;;
   '') for part in "${parts[@]}"; do has_result "$part" passed || set -- "$@" "$part"; done ;;
 esac
+slow=() rest=()
 for part; do
   [[ " ${parts[*]} " = *" $part "* ]] || fail "unknown part '$part': the parts are ${parts[*]}"
+  if [[ " ${emulated[*]} " = *" $part "* ]]; then slow+=("$part"); else rest+=("$part"); fi
 done
 mkdir -p "$results"
-for part; do record_part "$part"; done
+# A job in the background would ignore Ctrl-C, which both sides of a pipeline get.
+record_parts "${slow[@]}" >&2 | record_parts "${rest[@]}" </dev/null
 
 echo "commit $id"
 passed=0
