@@ -4,7 +4,8 @@
 #
 #   tests/deployments/arm64.sh [--binary PATH] [--only build|server|unit] [FILTER]...
 #
-# --binary names a server for x86-64; without it, one is built. FILTERs choose unit tests by name.
+# --binary names a server for x86-64; without it, one is built. FILTERs choose unit tests by name,
+# also the slow ones, which take several minutes each in the emulator.
 # The exit code is 0 if all checks pass, 1 if one fails, and 77 if this machine cannot run them.
 #
 # qemu-user has no io_uring, and keeps the host's page size and memory ordering. Only an arm64
@@ -107,6 +108,6 @@ if [[ $only =~ ^(|unit)$ ]]; then
   echo "not run under qemu-user: ${unsupported[*]}"
   for_arm64 env QEMU_EXECVE="$qemu" "$nextest" nextest run "${selection[@]}" --lib \
     -E "not test(/$(IFS='|' && echo "${unsupported[*]}")/)" \
-    -- --include-ignored --skip record_facts "${filters[@]}"
+    -- ${filters[0]+--include-ignored --skip record_facts} "${filters[@]}"
   echo "passed: the unit tests on arm64${filters[*]:+ that match ${filters[*]}}"
 fi
