@@ -13,7 +13,7 @@ cd "$top"
 
 # The emulators each use one CPU for long, so they run beside the other parts. Of those, the ones
 # that often wait come first, and the one that measures comes last.
-emulated=(image arm64)
+emulated=(arm64 image)
 parts=("${emulated[@]}" source upgrade {group,cluster}-faults failing-calls package tarball
   cargo-install chart address thread epoll pmem tests regressions)
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
