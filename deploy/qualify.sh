@@ -11,11 +11,11 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 cd "$top"
 
-# The emulators each use one CPU for long, so they run beside the other parts. Of those, the ones
-# that often wait come first, and the one that measures comes last.
+# The emulators each use one CPU for long, so they run beside the other parts. `regressions`
+# measures, so it runs alone.
 emulated=(arm64 image)
-parts=("${emulated[@]}" source upgrade {group,cluster}-faults failing-calls package tarball
-  cargo-install chart address thread epoll pmem tests regressions)
+parts=("${emulated[@]}" tests source upgrade {group,cluster}-faults failing-calls package tarball
+  cargo-install chart address thread epoll pmem regressions)
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
 group_faults='test(/^failover_group::mixed::mixed_faults/)'
 cluster_faults='test(/^cluster_faults::no_acknowledged_write/)'
@@ -28,6 +28,8 @@ others="not ($upgrade | $group_faults | $cluster_faults | $failing_calls | $cont
 for name in ${!EAGLE_*} ${!NEXTEST_*}; do [ "$name" = EAGLE_CACHE ] || unset "$name"; done
 # The fault tests print their totals, which `inject_faults` checks.
 export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
+# A commit is built once, as in CI.
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4
 
 # The commit, with a hash of what is not committed.
 tree_id() {
@@ -129,7 +131,7 @@ record_part() {
   echo unfinished >"$results/$1"
   # Not with `||`, which would turn off `set -e` within the part.
   set +e
-  run_part "$1" 2>&1 | tee "$log"
+  run_part "$1" </dev/null {run_lock}<&- 2>&1 | tee "$log"
   status=$?
   set -e
   notes=$(sed -nE 's/^( *| *test .* \.\.\. )(skipped: |not measured: )/    \2/p' "$log" | sort -u)
@@ -150,14 +152,21 @@ case "$*" in
   --summary) set -- ;;
   '') for part in "${parts[@]}"; do has_result "$part" passed || set -- "$@" "$part"; done ;;
 esac
-slow=() rest=()
+slow=() rest=() alone=()
 for part; do
   [[ " ${parts[*]} " = *" $part "* ]] || fail "unknown part '$part': the parts are ${parts[*]}"
-  if [[ " ${emulated[*]} " = *" $part "* ]]; then slow+=("$part"); else rest+=("$part"); fi
+  if [[ " ${emulated[*]} " = *" $part "* ]]; then slow+=("$part")
+  elif [ "$part" = regressions ]; then alone+=("$part")
+  else rest+=("$part")
+  fi
 done
 mkdir -p "$results"
+# Two runs would overwrite each other's results.
+exec {run_lock}<"$results"
+[ $# -eq 0 ] || flock --nonblock "$run_lock" || fail "another run is qualifying this commit"
 # A job in the background would ignore Ctrl-C, which both sides of a pipeline get.
-record_parts "${slow[@]}" >&2 | record_parts "${rest[@]}" </dev/null
+record_parts "${slow[@]}" >&2 | record_parts "${rest[@]}"
+record_parts "${alone[@]}"
 
 echo "commit $id"
 passed=0

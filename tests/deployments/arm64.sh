@@ -53,6 +53,9 @@ trap 'status=$?; rm -rf "$scratch"; exit $((status != 0))' EXIT
 
 # Unpacks the libraries with separate package lists, so that the system gets no second architecture.
 fetch_libraries() (
+  # The lock of `install_packages`: in Debian's containers, an update empties the system's cache.
+  exec 9<"$top/deploy"
+  flock 9
   mkdir -p "$scratch"/apt/{lists/partial,cache}
   cd "$scratch/apt"
   touch status
@@ -106,6 +109,8 @@ if [[ $only =~ ^(|unit)$ ]]; then
     scattered_reuse_stays_below_the_limit_on_mappings this_machine_can_start_a_core
     a_failed_page_fault_is_reported a_crash_of_the_reporting_thread a_blocked_reporter_is_aborted)
   echo "not run under qemu-user: ${unsupported[*]}"
+  [ "${#filters[@]}" -gt 0 ] ||
+    echo "not measured: the slow unit tests, and those that qemu-user cannot run"
   for_arm64 env QEMU_EXECVE="$qemu" "$nextest" nextest run "${selection[@]}" --lib \
     -E "not test(/$(IFS='|' && echo "${unsupported[*]}")/)" \
     -- ${filters[0]+--include-ignored --skip record_facts} "${filters[@]}"
