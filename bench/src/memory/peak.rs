@@ -60,8 +60,10 @@ fn measure(
 ) -> Result<Vec<String>> {
     let (primary, replica) = (setup.start(program)?, setup.start(program)?);
     let mut client = primary.client()?;
-    // Otherwise a full sync may never end under this load.
-    client.expect_ok(&["CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0"])?;
+    if matches!(program.dialect, FlagDialect::Redis) {
+        // Otherwise its full sync may never end under this load.
+        client.expect_ok(&["CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0"])?;
+    }
     client.expect_ok(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"])?;
     let mut generator = LoadGenerator::connect(primary.address, CONNECTIONS)?;
     generator.run(requests, PIPELINE, StopCondition::Once)?;

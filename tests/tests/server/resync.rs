@@ -3,6 +3,7 @@
 
 mod limits;
 mod order;
+mod output_buffer;
 pub(crate) mod rewind;
 
 use std::{

@@ -18,7 +18,7 @@ use std::{collections::VecDeque, io};
 use super::spill::BacklogSpill;
 
 /// The size of a block.
-const BLOCK_BYTES: usize = 64 << 10;
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
 
 /// The tail of the replication stream.
 #[derive(Debug, Default)]
@@ -53,6 +53,11 @@ impl Backlog {
     /// The bytes of the stream that are in memory.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.end - self.start
+    }
+
+    /// The bytes that have left it, and still wait in memory for the spill's disk.
+    pub(super) fn queued_bytes(&self) -> u64 {
+        self.spill.as_ref().map_or(0, BacklogSpill::queued_bytes)
     }
 
     /// Appends bytes to the stream.

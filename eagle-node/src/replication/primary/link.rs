@@ -111,6 +111,8 @@ pub(super) struct ReplicaLink {
     pub(super) offset: u64,
     /// It has resumed in the part of the backlog that was spilled to disk, and is still there.
     pub(super) reads_spill: bool,
+    /// It has got a snapshot, and has not caught up with the stream since.
+    pub(super) is_catching_up: bool,
     /// Its reported applied offset, or at first its starting offset.
     pub(super) applied_offset: u64,
     /// The offset at which its full sync or its stream started.
@@ -154,6 +156,7 @@ impl ReplicaLink {
             state: ReplicaState::WaitSnapshotStart,
             offset: u64::MAX,
             reads_spill: false,
+            is_catching_up: false,
             applied_offset: 0,
             start_offset: 0,
             acked_offsets: [None; 2],
@@ -184,6 +187,11 @@ impl ReplicaLink {
     /// Whether its snapshot has not been written.
     pub(super) fn awaits_snapshot(&self) -> bool {
         matches!(self.state, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+    }
+
+    /// Whether it is in a full sync, which lasts until it has caught up.
+    pub(super) fn is_in_full_sync(&self) -> bool {
+        self.is_catching_up || !matches!(self.state, ReplicaState::Online)
     }
 
     /// Whether it is a real replica, not a slot migration.
@@ -221,6 +229,8 @@ impl ReplicaLink {
     pub(super) fn start_rdb_transfer(&mut self, id: &str, rdb: SyncRdb, now: Instant) {
         if self.sync_request.psync_position.is_some() {
             self.queue_line(&format!("+FULLRESYNC {id} {}\r\n", self.offset));
+            // Not after SYNC, whose client never acknowledges an offset.
+            self.is_catching_up = true;
         }
         self.last_sent = now;
         if self.sync_request.handshake.reads_snapshot_file {
@@ -368,9 +378,10 @@ impl ReplicaLink {
     }
 
     /// Its output buffer, if the stream ends at this offset. What it has missed while it was away
-    /// takes no memory, and has its own limit.
-    pub(super) fn unsent_bytes(&self, end: u64) -> u64 {
-        if self.reads_spill { 0 } else { end.saturating_sub(self.offset) }
+    /// takes no memory, and has its own limit. In a full sync, it is at most `full_sync_bytes`.
+    pub(super) fn unsent_bytes(&self, end: u64, full_sync_bytes: u64) -> u64 {
+        let bytes = if self.reads_spill { 0 } else { end.saturating_sub(self.offset) };
+        if self.is_in_full_sync() { bytes.min(full_sync_bytes) } else { bytes }
     }
 
     /// Whether this many unsent bytes exceed the output buffer limit.

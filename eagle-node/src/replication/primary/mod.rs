@@ -16,6 +16,7 @@
 //!   them. Those only get a full sync if there is no such field.
 //! - A replica without a module gets no data that needs it (`compatibility`).
 //! - A replica that does not read is closed at `client-output-buffer-limit`, which bounds memory.
+//!   The writes during a full sync wait on disk instead (`retention`).
 //! - The core that accepted a replica keeps reading from it (`REPLCONF ACK`). This thread writes.
 //! - The thread counts the replicas that have a client's writes (`WAIT`), and wakes the cores when
 //!   there are enough ([`crate::shared::replication::acks`]).
@@ -349,6 +350,7 @@ impl ReplicationSource {
                     if let Some(link) = self.link_of(*client) {
                         (link.last_heard, link.last_heard_ms) = (now, unix_ms());
                         link.record_ack(*applied, *synced, now);
+                        link.check_caught_up(offset);
                         self.wait_requests.needs_recount = true;
                     }
                 }
@@ -613,9 +615,10 @@ impl ReplicationSource {
             soft_seconds: limit.soft_seconds,
         };
         let (end, now) = (self.backlog.end(), self.now);
+        let full_sync_bytes = self.full_sync_buffer_bytes(config);
         let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
         self.links.retain_mut(|link| {
-            let unsent = link.unsent_bytes(end);
+            let unsent = link.unsent_bytes(end, full_sync_bytes);
             let is_silent = match link.state {
                 ReplicaState::WaitSnapshotStart
                 | ReplicaState::WaitSnapshotEnd
@@ -666,6 +669,8 @@ impl ReplicationSource {
             is_on: self.is_active,
             carries_own_changes,
         };
+        let (_, config) = self.shared.config();
+        let full_sync_bytes = self.full_sync_buffer_bytes(&config);
         let replica = |link: &ReplicaLink| ReplicaStatus {
             client: link.sync_request.client,
             node: link.sync_request.handshake.node,
@@ -675,13 +680,13 @@ impl ReplicationSource {
             offset: link.applied_offset,
             acked_offset: link.acked_offsets[0],
             synced_offset: link.acked_offsets[1],
-            unsent_bytes: link.unsent_bytes(stream.offset),
+            unsent_bytes: link.unsent_bytes(stream.offset, full_sync_bytes),
             last_ack_ms: link.last_heard_ms,
             feature_version_max: Some(&link.sync_request.handshake)
                 .filter(|handshake| handshake.is_eagledb)
                 .map(|handshake| handshake.feature_version_max),
         };
-        let lag_max = u64::from(self.shared.config().1.replica.lag_max_s);
+        let lag_max = u64::from(config.replica.lag_max_s);
         let is_good = |link: &&ReplicaLink| {
             matches!(link.state, ReplicaState::Online)
                 && link.is_replica()

@@ -10,6 +10,10 @@
 //! What a connected replica of any kind has not read is spilled too, once it exceeds its part of
 //! the physical budget. If the disk has no space for it, it stays in memory.
 //!
+//! The writes during a full sync depend on the size of the data and on the primary's spare CPU
+//! time. If they counted towards the output buffer limit, a busy primary would close the replica
+//! and start again, forever. So they are spilled early, and only count while they are in memory.
+//!
 //! A replica keeps a claim for each member of its group (a primary with its replicas) that is out
 //! of sync, because it may be the primary when that member returns. A new primary keeps one for its
 //! predecessor, whose rewind needs the stream since the promotion.
@@ -29,6 +33,9 @@ use crate::{
 const DEFAULT_BACKLOG_BYTES: u64 = 1 << 20;
 /// The most bytes that stay in memory because they were sent and are not acknowledged.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 16 << 20;
+/// During a full sync, this much of the stream stays in memory: half of the default soft limit. A
+/// replica that lags by no more has caught up.
+const FULL_SYNC_BYTES_MAX: u64 = 32 << 20;
 /// How far a member that is out of sync may lag, whatever its output buffer limit.
 const EXTENDED_BACKLOG_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
@@ -82,6 +89,11 @@ impl ReplicaLink {
         let handshake = &self.sync_request.handshake;
         self.can_resync() && (handshake.is_eagledb || handshake.node.is_some())
     }
+
+    /// Ends its full sync if it has applied the stream up to nearly this offset.
+    pub(super) fn check_caught_up(&mut self, end: u64) {
+        self.is_catching_up &= !self.has_acked(end.saturating_sub(FULL_SYNC_BYTES_MAX), false);
+    }
 }
 
 impl ReplicationSource {
@@ -92,6 +104,20 @@ impl ReplicationSource {
         } else {
             self.extended_limit_bytes(config)
         }
+    }
+
+    /// The most that the output buffer of a replica in a full sync counts: the memory of the stream
+    /// beyond `repl-backlog-size`. If the disk takes no more, there is no such bound, so that a
+    /// long sync is closed before it fills the memory too.
+    pub(super) fn full_sync_buffer_bytes(&self, config: &Config) -> u64 {
+        let backlog = &self.backlog;
+        if self.trimmed.spill_failed_at.is_some()
+            || backlog.spill.as_ref().is_some_and(BacklogSpill::is_full)
+        {
+            return u64::MAX;
+        }
+        let bytes = backlog.memory_bytes() + backlog.queued_bytes();
+        bytes.saturating_sub(config.replica.backlog_bytes)
     }
 
     /// The other members of this node's group that are out of sync.
@@ -123,8 +149,7 @@ impl ReplicationSource {
         if self.is_trim_due() {
             self.trim_backlog(&self.shared.config().1);
         }
-        let spilled = self.backlog.spill.as_ref().map_or(0, BacklogSpill::queued_bytes);
-        let bytes = spilled + self.backup.pending_bytes();
+        let bytes = self.backlog.queued_bytes() + self.backup.pending_bytes();
         let published = &self.shared.physical_memory.unwritten_stream;
         if published.load(Ordering::Relaxed) != bytes {
             published.store(bytes, Ordering::Relaxed);
@@ -142,7 +167,10 @@ impl ReplicationSource {
             self.merger.record_legacy_replica(end);
         }
         let for_backup = self.retain_for_backup(config);
-        let buffer_max = self.shared.physical_budget(config).buffer_bytes_max();
+        let mut buffer_max = self.shared.physical_budget(config).buffer_bytes_max();
+        if self.links.iter().any(ReplicaLink::is_in_full_sync) {
+            buffer_max = buffer_max.min(FULL_SYNC_BYTES_MAX);
+        }
         let current = || self.links.iter().filter(|link| !link.reads_spill);
         let unacknowledged_max = self.extended_limit_bytes(config).min(UNACKNOWLEDGED_BYTES_MAX);
         let lowest = end.saturating_sub(unacknowledged_max.min(buffer_max));

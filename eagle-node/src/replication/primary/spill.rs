@@ -21,6 +21,7 @@ use std::{
     },
 };
 
+use super::backlog::BLOCK_BYTES;
 use crate::{os::temp_file, os::threads::spawn_named};
 
 /// The maximum size of the file. It also takes at most this fraction of the free disk space.
@@ -88,6 +89,12 @@ impl BacklogSpill {
     pub(super) fn end_max(&self) -> u64 {
         let file_end = self.start + self.shared.bytes_max.load(Ordering::Relaxed);
         file_end.min(self.written_offset() + QUEUED_BYTES_MAX / 2)
+    }
+
+    /// Whether its file has no space for another block.
+    pub(super) fn is_full(&self) -> bool {
+        let needed = self.end - self.start + BLOCK_BYTES as u64;
+        (1..needed).contains(&self.shared.bytes_max.load(Ordering::Relaxed))
     }
 
     /// Whether it was given more than its file may take.
