@@ -106,9 +106,9 @@ impl ReplicationSource {
         }
     }
 
-    /// The most that the output buffer of a replica in a full sync counts: the memory of the stream
-    /// beyond `repl-backlog-size`. If the disk takes no more, there is no such bound, so that a
-    /// long sync is closed before it fills the memory too.
+    /// The most that the output buffer of a replica in a full sync counts: the memory of the
+    /// stream. If the disk takes no more, there is no such bound, so that a long sync is closed
+    /// before it fills the memory too.
     pub(super) fn full_sync_buffer_bytes(&self, config: &Config) -> u64 {
         let backlog = &self.backlog;
         if self.trimmed.spill_failed_at.is_some()
@@ -117,7 +117,8 @@ impl ReplicationSource {
             return u64::MAX;
         }
         let bytes = backlog.memory_bytes() + backlog.queued_bytes();
-        bytes.saturating_sub(config.replica.backlog_bytes)
+        // A large `repl-backlog-size` is the limit itself, and the backlog is a little larger.
+        bytes.saturating_sub(config.replica.backlog_bytes.min(FULL_SYNC_BYTES_MAX))
     }
 
     /// The other members of this node's group that are out of sync.

@@ -1,6 +1,7 @@
 //! Tests that the writes during a full sync wait on disk, beyond the output buffer limit.
 
 use std::{
+    fs,
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
     net::TcpStream,
     ops::Range,
@@ -122,5 +123,23 @@ fn a_full_sync_that_exceeds_its_part_of_the_disk_is_closed_at_the_limit() {
     let mut replica = ManualReplica::connect(&primary, "PSYNC ? -1");
     replica.read_snapshot();
     write(&primary, 0..90);
+    assert!(primary.wait_for_log("client-output-buffer-limit"), "{}", primary.log());
+}
+
+#[test]
+#[ignore = "long: mounts a file system"]
+fn a_large_backlog_and_the_limit_do_not_add_up_on_a_full_disk() {
+    // The backlog's size is the limit, so the replica must be closed well before twice that.
+    let disk = TmpfsMount::new(40);
+    let dir = disk.path().to_string_lossy();
+    let primary = start_primary(&["--pool", "none", "--dir", &dir, "--repl-backlog-size", "100mb"]);
+    write(&primary, 0..0);
+    let mut replica = ManualReplica::connect(&primary, "PSYNC ? -1");
+    replica.read_snapshot();
+    wait_until(&primary, "the snapshot is deleted", || {
+        call(&primary, "INFO replication").contains("state=online")
+    });
+    fs::write(disk.path().join("other"), vec![0; 41 << 20]).expect_err("the disk is full");
+    write(&primary, 0..170);
     assert!(primary.wait_for_log("client-output-buffer-limit"), "{}", primary.log());
 }
