@@ -20,6 +20,7 @@ use eagle_tests::{
 };
 
 use super::{TieredServer, assert_no_stalls, info_field, write_all};
+use crate::faults::network;
 
 const MAXMEMORY: u64 = 32 << 20;
 const VALUE_BYTES: usize = 16 << 10;
@@ -229,15 +230,22 @@ fn ten_times_the_memory_is_held_with_epoll() {
     hold_ten_times_the_memory("epoll");
 }
 
+/// The overhead without the buffers of connections, whose size depends on how the input arrived.
+fn index_bytes(conn: &mut RawClient) -> usize {
+    let info = text(&conn.call(&["INFO", "memory"]));
+    let bytes = |name| network::info_field(&info, name).parse::<usize>().expect("a number");
+    bytes("used_memory_overhead") - bytes("mem_clients_normal")
+}
+
 #[test]
 fn long_items_that_are_added_one_by_one_share_their_index_entries() {
     // An index entry for each would take over 25 bytes.
     const ITEMS: usize = 10_000;
     let mut server = TieredServer::start("--shards 1 --maxmemory 64mb");
     for command in ["RPUSH list", "XADD stream * field"] {
-        let before = server.info("used_memory_overhead");
+        let before = index_bytes(&mut server.conn);
         server.conn.run_pipeline(vec![format!("{command} {}", "v".repeat(600)); ITEMS]);
-        let per_item = (server.info("used_memory_overhead") - before) as usize / ITEMS;
+        let per_item = (index_bytes(&mut server.conn) - before) / ITEMS;
         assert!(per_item < 12, "{per_item} bytes after {command}");
     }
 }
