@@ -1,6 +1,8 @@
 //! Tests of blocking commands: what blocked clients receive, in which order, and what they must not
 //! pop.
 
+use eagle_shard::slot::SlotId;
+
 use super::test_node::{TestClient, TestNode};
 use crate::config::Config;
 
@@ -243,6 +245,21 @@ fn a_client_is_not_idle_between_its_pop_and_its_reply() {
     fixture.catch_up_replicas();
     assert_eq!(fixture.read(client), pop_reply("b", "x"));
     assert_eq!(fixture.read(producer), ":1\r\n");
+}
+
+#[test]
+fn a_served_client_waits_for_the_replicas_only_once() {
+    // A handover would not wait for a second acknowledgement, to the client's own core.
+    let mut fixture = TestNode::clustered(2, &[]);
+    let owner = fixture.cores[0].core_of_slot(SlotId::new(3300).expect("the slot of b"));
+    let producer = fixture.connect(owner.index());
+    fixture.wait_for_replicas();
+    let client = connect_blocked(&mut fixture, 1 - owner.index(), "BLPOP b 0");
+    fixture.call(producer, "RPUSH b x");
+    assert_eq!(fixture.read(client), "");
+    fixture.cores[0].shared().replicas.set_acked_batch(owner, 1000);
+    fixture.tick();
+    assert_eq!(fixture.read(client), pop_reply("b", "x"));
 }
 
 #[test]

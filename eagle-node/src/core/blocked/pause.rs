@@ -138,12 +138,12 @@ impl Core {
         self.request_reports(index);
     }
 
-    /// Whether writes are paused for this purpose and this core is quiescent. In a cluster, all
-    /// in-sync replicas then have its clients' writes.
+    /// Whether writes are paused for this purpose and this core is quiescent. For a handover, all
+    /// in-sync replicas then have its clients' writes, and the demotion drops no reply.
     pub fn is_quiescent_for(&mut self, purpose: PausePurpose) -> bool {
         let is_quiescent = self.ongoing.pause.is_for(purpose)
             && self.has_finished_writes()
-            && (purpose != PausePurpose::Handover || self.engine.gate.replicas.is_fully_acked());
+            && (purpose != PausePurpose::Handover || !self.has_gated_replies());
         self.ongoing.pause.is_quiescent |= is_quiescent;
         is_quiescent
     }

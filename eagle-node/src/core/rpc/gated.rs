@@ -182,6 +182,15 @@ impl Core {
         self.drop_undurable_replies();
     }
 
+    /// Whether a reply or a response waits for the replicas or for this node's disk.
+    pub(crate) fn has_gated_replies(&self) -> bool {
+        let (watermarks, mut sessions) =
+            (self.engine.gate.watermarks(), self.sessions.all.connections());
+        !self.engine.gate.replicas.is_fully_acked()
+            || self.peers.gated_responses.iter().any(|queue| !queue.is_empty())
+            || sessions.any(|session| session.replies.awaits_durability(watermarks))
+    }
+
     /// Closes the connections with gated replies, whose positions will never be reached.
     pub(crate) fn drop_undurable_replies(&mut self) {
         let (watermarks, replicas) = (self.engine.gate.watermarks(), &self.engine.gate.replicas);

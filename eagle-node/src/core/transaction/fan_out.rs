@@ -559,6 +559,15 @@ impl Core {
         self.ongoing.finished_fan_outs.push(FinishedFanOut::new(fan_out, reply));
     }
 
+    /// The same for a command whose wait has ended without a retry. If a shard has popped for it,
+    /// that shard has awaited the replicas. The reply must not wait for them again: a handover does
+    /// not wait for blocked clients, so the demotion would drop it.
+    pub(crate) fn end_blocked_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
+        self.metrics.record_fan_out_time(fan_out);
+        let finished = FinishedFanOut { writes: false, ..FinishedFanOut::new(fan_out, reply) };
+        self.ongoing.finished_fan_outs.push(finished);
+    }
+
     /// Removes a fan-out, and replies with an encoded error.
     pub(crate) fn refuse_fan_out(&mut self, index: u32, reply: Vec<u8>) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);

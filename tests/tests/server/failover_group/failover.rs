@@ -1,6 +1,6 @@
 //! Planned and unplanned changes of a group's primary.
 
-use super::fixture::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT, TestGroup, words};
+use super::fixture::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT, TestGroup, show, words};
 
 /// An idle client, a subscriber and a blocked client.
 fn waiting_clients(group: &TestGroup, node: usize) -> [Connection; 3] {
@@ -31,6 +31,36 @@ fn failover_hands_over_and_closes_the_clients_of_the_old_primary() {
     // The client that asks for it gets its reply before it is closed.
     group.wait_for("OK for FAILOVER", || (group.on_primary("FAILOVER").1 == "OK").then_some(()));
     assert_eq!(group.on_primary("GET k").1, "after");
+}
+
+#[test]
+fn a_handover_waits_for_replies_that_a_slow_disk_holds_back() {
+    // The replicas have the pop before the primary has synced it, so its element would be lost.
+    for is_blocked in [false, true] {
+        let options = ["--pool", "file", "--sync", "always", "--shards", "1"];
+        let debug = ["--enable-debug-command", "yes"];
+        let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &options, &debug].concat());
+        let (mut consumer, mut producer) = (group.connect(0), group.connect(0));
+        let producer_id = producer.text("CLIENT ID");
+        if is_blocked {
+            consumer.send(&[words("BLPOP jobs 0")]);
+            group.wait_for_reply(0, "INFO clients", "blocked_clients:1");
+        } else {
+            assert_eq!(producer.text("RPUSH jobs job"), "1");
+        }
+        assert_eq!(group.call(0, "DEBUG STORAGE DELAY-SYNC 1000"), "OK");
+        match is_blocked {
+            true => producer.send(&[words("RPUSH jobs job")]),
+            false => consumer.send(&[words("BLPOP jobs 0")]),
+        };
+        group.wait_for_reply(0, "INFO commandstats", "cmdstat_rpush:calls=1,");
+        group.wait_for_reply(0, "INFO commandstats", "cmdstat_blpop:calls=1,");
+        // Then only the consumer's reply can delay the handover.
+        assert_eq!(group.call(0, &format!("CLIENT KILL ID {producer_id}")), "1");
+        group.fail_over([0, 1], "PING");
+        assert_eq!(consumer.reply().as_ref().map(show).as_deref(), Some("jobs job"));
+        assert_eq!(group.on_primary("LLEN jobs"), (1, "0".to_owned()));
+    }
 }
 
 #[test]

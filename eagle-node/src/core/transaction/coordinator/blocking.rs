@@ -411,6 +411,6 @@ impl Core {
         self.metrics.timing.start_batch(1);
         fan_out.add_slow_time(self.metrics.timing.take_sample(0));
         self.log_costly_fan_out(fan_out, reply.len(), now);
-        self.end_fan_out(fan_out, reply);
+        self.end_blocked_fan_out(fan_out, reply);
     }
 }
