@@ -95,7 +95,9 @@ fn outlives_a_full_disk(make: &[&str]) {
     let pools = disk.path().join("pools");
     fs::create_dir(&pools).expect("a directory");
     let (mut node, mut conn) = start(&pools);
-    let value = "v".repeat(1000);
+    // With more data, the reserve for a disk stall could make the pool grow on the full disk. Then
+    // the first write would be refused before it overwrites a shared block.
+    let value = "v".repeat(100);
     for key in 0..1000 {
         assert_eq!(
             conn.call(&["SET", &format!("key{key}"), &value]),
