@@ -1,6 +1,8 @@
 //! Tests of blocking commands: what blocked clients receive, in which order, and what they must not
 //! pop.
 
+use std::sync::Arc;
+
 use eagle_shard::slot::SlotId;
 
 use super::test_node::{TestClient, TestNode};
@@ -260,6 +262,33 @@ fn a_served_client_waits_for_the_replicas_only_once() {
     fixture.cores[0].shared().replicas.set_acked_batch(owner, 1000);
     fixture.tick();
     assert_eq!(fixture.read(client), pop_reply("b", "x"));
+}
+
+#[test]
+fn a_demotion_sends_the_replies_that_precede_a_dropped_one() {
+    // The first could be that of a pop. The key of the read may be on another core.
+    for core in 0..2 {
+        let mut fixture = TestNode::clustered(2, &[]);
+        let shared = Arc::clone(fixture.cores[0].shared());
+        let (client, other) = (fixture.connect(core), fixture.connect(0));
+        fixture.wait_for_replicas();
+        fixture.call(other, "SET b unreplicated");
+        fixture.call_nowait(client, "PING");
+        fixture.call_nowait(client, "GET b");
+        if fixture.cores[0].core_of_slot(SlotId::new(3300).expect("that of b")).index() != core {
+            fixture.tick();
+            assert_eq!(fixture.read(client), "", "it is held back for the second");
+        }
+        let demote = |config: &Config| {
+            let mut config = config.clone();
+            config.replica.primary = "10.0.0.3 7000".to_owned();
+            Ok::<_, String>(config)
+        };
+        shared.change_config(demote).expect("a valid change");
+        fixture.tick();
+        assert_eq!(fixture.read(client), "+PONG\r\n", "{core}");
+        assert!(fixture.is_closed(client), "{core}");
+    }
 }
 
 #[test]

@@ -38,6 +38,15 @@ pub(crate) fn close_if_retransmitting(socket: &impl AsFd) {
     }
 }
 
+/// Whether the peer has yet to acknowledge data, on a socket whose write side is shut down.
+pub(crate) fn has_undelivered_data(socket: &impl AsFd) -> bool {
+    let mut queued: libc::c_int = 0;
+    // SAFETY: the kernel writes one integer, or nothing if the call fails.
+    unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut queued) };
+    // The FIN counts as a byte.
+    queued > 1
+}
+
 /// What the kernel knows of the peer of a TCP connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TcpStatus {

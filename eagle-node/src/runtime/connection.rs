@@ -186,6 +186,11 @@ impl ClientSocket {
         }
     }
 
+    /// Whether a close could lose replies of a lingering connection, because a reset would follow.
+    pub(super) fn has_undelivered_replies(&self) -> bool {
+        !self.closing && crate::os::tcp_liveness::has_undelivered_data(&self.socket)
+    }
+
     /// Accounts for input during a lingering close. Returns whether the connection may stay open.
     pub(crate) fn keeps_lingering(&mut self, received: Result<usize, i32>) -> bool {
         let Some(left) = &mut self.linger_bytes_left else { return true };

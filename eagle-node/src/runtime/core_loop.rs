@@ -353,7 +353,7 @@ impl CoreLoop {
             (self.on_loaded)();
         }
         if self.is_draining && !worked {
-            self.count_drained();
+            self.count_drained(now);
         }
         worked
     }
@@ -567,8 +567,8 @@ impl CoreLoop {
 
     /// Counts this core as drained once nothing is in flight. That is final, because it starts
     /// nothing new, although it still serves other cores. The last core wakes the others.
-    fn count_drained(&mut self) {
-        if self.drain_counted || !self.core.is_drained() {
+    fn count_drained(&mut self, now: TurnTime) {
+        if self.drain_counted || !self.core.is_drained() || self.awaits_lingering(now) {
             return;
         }
         self.drain_counted = true;

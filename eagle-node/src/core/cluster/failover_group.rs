@@ -198,6 +198,10 @@ pub(super) fn update_service(core: &mut Core) {
 fn close_clients(core: &mut Core, after_replies: bool) {
     let clients = core.sessions().filter(|session| !session.is_replica());
     for conn in clients.map(|session| session.conn).collect::<Vec<ConnId>>() {
+        // A client that still sends requests must be able to read its last replies.
+        if let Some(session) = core.sessions.get_mut(conn).filter(|it| !it.is_internal()) {
+            session.close_after_error();
+        }
         core.kill_client(conn, after_replies);
     }
 }

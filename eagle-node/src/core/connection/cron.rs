@@ -23,6 +23,7 @@ use crate::{
     },
     engine::{durability::commit_gate::DurableWatermarks, replication::StreamEvent},
     origin::{ConnId, TurnTime},
+    shared::SharedState,
 };
 
 /// How long replies are held back to be sent together with later ones, in microseconds: longer than
@@ -42,6 +43,8 @@ const QUERY_BYTES_MAX: u64 = u32::MAX as u64 - (256 << 20);
 /// Maximum unread reply bytes for a client that has never logged in: more than one turn's error
 /// replies.
 const UNAUTHENTICATED_OUTPUT_MAX: u64 = 128 << 10;
+/// How long a client whose connection is cut off may take to read its last replies.
+const LAST_REPLIES_US: u64 = 5_000_000;
 /// Every session is scanned within this many microseconds, even if ticks are late.
 const SWEEP_US_MAX: u64 = 5_000_000;
 /// The number of ticks for one scan of the whole session table.
@@ -82,13 +85,20 @@ impl Core {
             if session.close_state == CloseState::Closed {
                 continue;
             }
-            let exceeded = exceeded_limit(session, &self.config, now);
-            if let Some(exceeded) = &exceeded {
-                exceeded.report(session, &mut self.metrics.stats);
+            let exceeded = exceeded_limit(session, &self.config, now)
+                .inspect(|exceeded| exceeded.report(session, &mut self.metrics.stats));
+            if session.script.is_some() && is_ready_to_close(session) {
+                // It does not wait for the script, which has set the earlier replies aside.
+                session.close_after_sendable(watermarks);
             }
+            let open_count = &mut self.sessions.open_count;
             if exceeded.is_some() || session.close_state == CloseState::Immediate {
-                session.close_state = CloseState::Closed;
-                actions.close.push(conn);
+                let is_cut_off = exceeded.is_none() && session.client_replies().is_cut_off();
+                if is_cut_off && session.client_replies().has_last_replies() {
+                    send_last_replies(session, watermarks, now, actions);
+                } else {
+                    close(session, is_cut_off, (open_count, &self.shared), actions);
+                }
                 continue;
             }
             apply_backpressure(session, input_max, actions);
@@ -111,15 +121,8 @@ impl Core {
                 }
             }
             if is_ready_to_close(session) {
-                if session.close_state == CloseState::AfterError && !session.socket.is_eof {
-                    // It does not count as a client while it reads its last reply.
-                    client_limit::release(session, &mut self.sessions.open_count, &self.shared);
-                    session.input = InputBuffer::default();
-                    actions.lingering_close.push(conn);
-                } else {
-                    actions.close.push(conn);
-                }
-                session.close_state = CloseState::Closed;
+                let lingers = session.close_state == CloseState::AfterError;
+                close(session, lingers, (open_count, &self.shared), actions);
             }
         }
         // The loop executes no commands, so it cannot have marked further sessions.
@@ -198,6 +201,7 @@ impl Core {
             if self.sessions.idle_tracker.check_idle(session, &self.config, watermarks, now)
                 || exceeded_limit(session, &self.config, now).is_some()
                 || client_limit::is_login_overdue(session, now)
+                || session.output_timers.cutoff_deadline_us.is_some_and(|us| us <= now.mono_us)
                 || has_lost_forwarder(session, self.slot_view.as_deref(), &self.config, now)
             {
                 session.close_state = CloseState::Closed;
@@ -360,6 +364,40 @@ fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut C
         session.socket.is_read_paused = false;
         actions.resume_reading.push(session.conn);
     }
+}
+
+/// Sends what precedes the cutoff of a connection, until its deadline.
+fn send_last_replies(
+    session: &mut Session,
+    watermarks: DurableWatermarks,
+    now: TurnTime,
+    actions: &mut CoreActions,
+) {
+    session.output_timers.cutoff_deadline_us.get_or_insert(now.mono_us + LAST_REPLIES_US);
+    if session.client_replies().is_sendable(watermarks) {
+        actions.send.push(session.conn);
+    }
+}
+
+/// Asks the runtime to close a connection. If it `lingers`, a client that continues to send can
+/// still read its replies.
+fn close(
+    session: &mut Session,
+    lingers: bool,
+    (open_count, shared): (&mut usize, &SharedState),
+    actions: &mut CoreActions,
+) {
+    if lingers && !session.socket.is_eof {
+        // It does not count as a client meanwhile.
+        client_limit::release(session, open_count, shared);
+        if !session.is_in_transaction() {
+            session.input = InputBuffer::default();
+        }
+        actions.lingering_close.push(session.conn);
+    } else {
+        actions.close.push(session.conn);
+    }
+    session.close_state = CloseState::Closed;
 }
 
 /// Whether a closing session has nothing left to do.

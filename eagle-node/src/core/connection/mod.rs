@@ -52,7 +52,10 @@ use crate::{
         replication::ReplicaHandshake,
         transaction::{multi::MultiState, script::ScriptRun},
     },
-    engine::request::{RequestSource, SlotCheck},
+    engine::{
+        durability::commit_gate::DurableWatermarks,
+        request::{RequestSource, SlotCheck},
+    },
     log,
     origin::{self, ConnId, CoreId, PeerAddr, TurnTime},
     scheduling::placement::ConnectionPlacement,
@@ -91,10 +94,11 @@ pub enum CloseState {
     Open,
     /// Accepts no more requests, and closes once its replies are sent.
     AfterReplies,
-    /// Likewise, but the last reply gives the reason. The client must be able to read it, even if
-    /// it continues to send.
+    /// Likewise, but the client must be able to read them even if it continues to send: the last
+    /// one gives the reason, or the node was demoted.
     AfterError,
-    /// Closed at the end of the turn, even with unsent replies.
+    /// Closed at the end of the turn, even with unsent replies. Only those before a cutoff are
+    /// still sent ([`Session::close_after_sendable`]).
     Immediate,
     /// The runtime was asked to close it.
     Closed,
@@ -445,6 +449,18 @@ impl Session {
     pub fn close_after_replies(&mut self) {
         if self.close_state == CloseState::Open {
             self.close_state = CloseState::AfterReplies;
+        }
+    }
+
+    /// Drops the replies that cannot be sent now, and closes after the others. One of those may
+    /// have the only copy of a popped element.
+    pub(crate) fn close_after_sendable(&mut self, watermarks: DurableWatermarks) {
+        // A demotion opens the gates of the replies that were dropped before.
+        if !matches!(self.close_state, CloseState::Immediate | CloseState::Closed) {
+            if !self.is_internal() {
+                self.client_replies().cut_off(watermarks);
+            }
+            self.close_state = CloseState::Immediate;
         }
     }
 

@@ -37,8 +37,11 @@ impl Core {
             return NextOutput::Nothing;
         };
         // A demotion opens the gates of the replies that it drops.
-        let is_open = !matches!(session.close_state, CloseState::Immediate | CloseState::Closed);
-        if is_open && session.replies.take_sendable(reached, into) {
+        let is_open = match session.close_state {
+            CloseState::Immediate => session.client_replies().has_last_replies(),
+            state => state != CloseState::Closed,
+        };
+        if is_open && session.client_replies().take_sendable(reached, into) {
             session.activity.bytes_out += into.len() as u64;
             self.metrics.stats.bytes_out += into.len() as u64;
             self.metrics.stats.writes += 1;
@@ -47,7 +50,7 @@ impl Core {
         if let Some(buffer) = session.replies.reclaim_buffer() {
             recycle_buffer(&mut self.sessions.spare_buffers, buffer);
         }
-        match is_open && session.replies.is_sendable(reached) {
+        match is_open && session.client_replies().is_sendable(reached) {
             true => NextOutput::Pieces,
             false => NextOutput::Nothing,
         }
@@ -58,7 +61,7 @@ impl Core {
     pub(crate) fn send_pieces(&mut self, conn: ConnId, write: PieceWriter<'_>) -> usize {
         assert!(self.engine.may_send_output(), "no reply leaves before its commit");
         let session = self.sessions.all.get_mut(conn).expect("it has output");
-        let bytes = session.replies.send_pieces(self.engine.gate.watermarks(), write);
+        let bytes = session.client_replies().send_pieces(self.engine.gate.watermarks(), write);
         session.activity.bytes_out += bytes as u64;
         self.metrics.stats.bytes_out += bytes as u64;
         self.metrics.stats.writes += u64::from(bytes > 0);

@@ -96,6 +96,8 @@ pub struct ReplyQueue {
     slots: VecDeque<ReplySlot>,
     /// The reply that is being written in parts.
     open_reply: Option<OpenReply>,
+    /// No ready byte is ever sent from this offset on.
+    cutoff: Option<usize>,
     parked: Vec<u8>,
     /// Bytes of `parked` that no slot uses any more.
     parked_garbage: usize,
@@ -296,7 +298,7 @@ impl ReplyQueue {
         (self.out, self.parked, self.parked_garbage) = Default::default();
         self.mute = MuteMode::All;
         self.gates.clear();
-        self.open_reply = None;
+        (self.open_reply, self.cutoff) = (None, None);
         for slot in &mut self.slots {
             match slot {
                 ReplySlot::Pending { is_muted, .. } => *is_muted = true,
@@ -430,7 +432,21 @@ impl ReplyQueue {
     fn sendable_len(&self, watermarks: DurableWatermarks) -> usize {
         let closed = self.gates.iter().find(|gate| !watermarks.covers(gate.durable_position));
         let end = self.withheld_from().unwrap_or(self.ready_bytes());
-        closed.map_or(end, |gate| gate.from.min(end))
+        closed.map_or(end, |gate| gate.from.min(end)).min(self.cutoff.unwrap_or(usize::MAX))
+    }
+
+    /// Lets only the bytes leave that may be sent now, even if later gates open.
+    pub(super) fn cut_off(&mut self, watermarks: DurableWatermarks) {
+        self.cutoff = Some(self.sendable_len(watermarks));
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cutoff.is_some()
+    }
+
+    /// Whether bytes before a cutoff have yet to reach the kernel.
+    pub(super) fn has_last_replies(&self) -> bool {
+        self.cutoff.is_some_and(|cutoff| cutoff + self.in_flight_bytes > 0)
     }
 
     /// Moves the sendable bytes into `into`, which must be empty. Returns false if there are none,

@@ -106,6 +106,8 @@ pub(crate) struct OutputTimers {
     /// Until when its replies are held back to be sent together with later ones, in monotonic
     /// microseconds. 0 if they are not.
     pub linger_until_us: u64,
+    /// When a connection that is cut off closes even with unsent replies.
+    pub cutoff_deadline_us: Option<u64>,
 }
 
 /// A session's memory as the limits count it.

@@ -184,11 +184,14 @@ impl Core {
 
     /// Whether a reply or a response waits for the replicas or for this node's disk.
     pub(crate) fn has_gated_replies(&self) -> bool {
-        let (watermarks, mut sessions) =
-            (self.engine.gate.watermarks(), self.sessions.all.connections());
+        let watermarks = self.engine.gate.watermarks();
+        let is_gated = |session: &Session| {
+            let outer = session.script.as_ref().map(|script| &script.client_replies);
+            outer.unwrap_or(&session.replies).awaits_durability(watermarks)
+        };
         !self.engine.gate.replicas.is_fully_acked()
             || self.peers.gated_responses.iter().any(|queue| !queue.is_empty())
-            || sessions.any(|session| session.replies.awaits_durability(watermarks))
+            || self.sessions.all.connections().any(is_gated)
     }
 
     /// Closes the connections with gated replies, whose positions will never be reached.
@@ -209,6 +212,7 @@ impl Core {
         self.ongoing.proxies.drop_replies(&self.sessions, &is_undurable);
         let gated = self.sessions.all.connections().filter(|session| is_undurable(session));
         for conn in gated.map(|session| session.conn).collect::<Vec<ConnId>>() {
+            self.sessions.get_mut(conn).expect("it was found").close_after_sendable(watermarks);
             self.kill_client(conn, false);
         }
         // A response that only waits for a healthy disk is still sent. Otherwise a transaction's

@@ -19,7 +19,7 @@ use eagle_shard::spec::CommandSpec;
 use crate::{
     core::{
         Core,
-        connection::{CloseState, Session, StopReason},
+        connection::{Session, StopReason},
         event::CoreActions,
         order,
         rpc::{
@@ -175,6 +175,9 @@ impl Core {
         if session.order.reads.as_mut().is_some_and(|reads| reads.drops_response(request)) {
             return;
         }
+        if is_demoted && !session.is_internal() || matches!(outcome, RequestOutcome::Failed) {
+            session.close_after_sendable(self.engine.gate.watermarks());
+        }
         let level = self.engine.durability_level(session.options.durability);
         let replicas = &mut self.engine.gate.replicas;
         let gate = if is_unreplicated { replicas.require_position(level) } else { None };
@@ -195,10 +198,6 @@ impl Core {
                     session.replies.fill_slot(request, bytes, gate);
                 }
                 session.replies.count_errors(&mut self.metrics.stats);
-                if is_demoted && session.close_state != CloseState::Closed && !session.is_internal()
-                {
-                    session.close_state = CloseState::Immediate;
-                }
                 let unsent = session.unsent_bytes();
                 if session.replies.has_free_slots() {
                     self.sessions.resume_session(conn, StopReason::AwaitsReplies);
@@ -206,7 +205,7 @@ impl Core {
                 self.sessions.mark_for_flush(conn);
                 self.enforce_client_memory_limit(conn, unsent);
             }
-            // Its data cannot be made durable. The connection closes at once.
+            // Its data cannot be made durable.
             RequestOutcome::Failed => self.kill_client(conn, false),
             RequestOutcome::Truncated => {
                 self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);

@@ -30,7 +30,7 @@ use crate::{
         Core,
         blocked::{table::WakeOn, timers::ReplyDelay},
         call::{MergeCall, NodeHandler},
-        connection::{CloseState, Session, StopReason},
+        connection::{Session, StopReason},
         dispatch::context::DispatchFlow,
         jobs::{JobLogger, MigratedKeys},
         moves::pins,
@@ -591,8 +591,10 @@ impl Core {
         let Some(session) = self.sessions.all.get_mut(finished.conn) else {
             return;
         };
-        if is_demoted && session.close_state != CloseState::Closed && !session.is_internal() {
-            session.close_state = CloseState::Immediate;
+        if is_demoted && !session.is_internal()
+            || finished.failure == Some(FanOutFailure::NotDurable)
+        {
+            session.close_after_sendable(self.engine.gate.watermarks());
         }
         if session.socket.is_eof && finished.is_cancelled() {
             session.close_after_replies();

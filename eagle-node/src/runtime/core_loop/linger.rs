@@ -1,16 +1,18 @@
-//! Lingering close: a connection has been sent its final error reply, and its client may still be
-//! sending. That input is discarded.
+//! Lingering close: a connection has been sent its last reply before an error or a demotion closes
+//! it, and its client may still be sending. That input is discarded.
 //!
 //! Closing a socket with unread input resets the connection, and the client's kernel then drops any
 //! unread reply. So the node shuts down its write side, keeps reading, and closes when the client
 //! does. A client that continues is cut off after a time or a byte limit, as is the oldest one when
-//! too many linger at once.
+//! too many linger at once, preferably one whose replies have arrived.
 
 use super::{super::ring::InputChunk, CoreLoop};
 use crate::origin::{ConnId, TurnTime};
 
 /// How long a connection may linger, in microseconds: the same as in nginx (`lingering_time`).
 const LINGER_TIMEOUT_US: u64 = 30_000_000;
+/// For how much of that time its undelivered replies delay a shutdown.
+const SHUTDOWN_DELAY_US: u64 = 2_000_000;
 /// Bytes that it may still send: the default limit of a request (`client-query-buffer-limit`).
 pub(crate) const LINGER_BYTES_MAX: u64 = 1 << 30;
 /// Maximum number of lingering connections per core. Their descriptors are in addition to those of
@@ -28,12 +30,22 @@ impl CoreLoop {
             lingering.retain(|(conn, _)| {
                 connections.get(*conn).is_some_and(|connection| !connection.closing)
             });
-            if lingering.len() > LINGERING_MAX
-                && let Some((oldest, _)) = lingering.pop_front()
-            {
+            if lingering.len() > LINGERING_MAX {
+                let delivered = lingering.iter().position(|(conn, _)| {
+                    connections.get(*conn).is_some_and(|it| !it.has_undelivered_replies())
+                });
+                let (oldest, _) = lingering.remove(delivered.unwrap_or(0)).expect("an index");
                 connections.close(oldest);
             }
         }
+    }
+
+    /// Whether the exit of the process could lose the last replies of a recent connection.
+    pub(super) fn awaits_lingering(&mut self, now: TurnTime) -> bool {
+        self.lingering.iter().any(|&(conn, until_us)| {
+            now.mono_us < until_us - LINGER_TIMEOUT_US + SHUTDOWN_DELAY_US
+                && self.connections.get(conn).is_some_and(|it| it.has_undelivered_replies())
+        })
     }
 
     /// Discards input received from a lingering connection. `more`: the receive stays armed.

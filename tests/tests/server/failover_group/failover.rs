@@ -64,6 +64,36 @@ fn a_handover_waits_for_replies_that_a_slow_disk_holds_back() {
 }
 
 #[test]
+fn a_handover_delivers_the_reply_that_a_running_script_has_set_aside() {
+    // The script only reads, so the handover does not wait for it.
+    let threshold = ["--busy-reply-threshold", "3600000"];
+    let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &threshold].concat());
+    let mut consumer = group.connect(0);
+    assert_eq!(consumer.text("RPUSH jobs job"), "1");
+    consumer.send(&[["LPOP", "jobs", "1"], ["EVAL_RO", "while true do end", "0"]]);
+    group.wait_for_reply(0, "LLEN jobs", "0");
+    group.fail_over([0, 1], "PING");
+    assert_eq!(consumer.reply().as_ref().map(show).as_deref(), Some("job"));
+    assert!(consumer.is_closed_by_server());
+}
+
+#[test]
+fn a_client_that_continues_to_send_reads_its_replies_after_a_handover() {
+    // The element fits the server's socket buffer, but not the client's. A reset would drop it.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    let (mut producer, mut consumer, job) =
+        (group.connect(0), group.connect(0), "j".repeat(400_000));
+    producer.request(&["RPUSH", "jobs", &job]);
+    consumer.send(&[words("LPOP jobs")]);
+    group.wait_for_reply(0, "LLEN jobs", "0");
+    group.fail_over([0, 1], "PING");
+    assert!(producer.is_closed_by_server());
+    group.wait_for_reply(0, "ROLE", "slave");
+    consumer.send(&[words("PING")]);
+    assert_eq!(consumer.reply().map(|reply| show(&reply).len()), Some(job.len()));
+}
+
+#[test]
 fn a_primary_without_a_majority_closes_its_clients_and_serves_nothing() {
     // It cannot learn of a successor, so its clients would otherwise wait forever.
     let group = TestGroup::formed(&SHORT_TIMEOUT);

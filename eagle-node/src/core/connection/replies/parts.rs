@@ -70,6 +70,7 @@ impl ReplyQueue {
         if let Some(OpenReply::Withheld(from)) = &mut self.open_reply {
             *from = shift(*from);
         }
+        self.cutoff = self.cutoff.map(shift);
     }
 
     /// Appends a push message after the replies that have begun. It waits for no commit of its own.

@@ -44,6 +44,19 @@ fn put(replies: &mut ReplyQueue, reply: &[u8], gate: Option<u64>) {
 }
 
 #[test]
+fn nothing_is_sent_beyond_a_cutoff() {
+    // Neither a reply whose gate opens afterwards, nor a later one.
+    let mut replies = ReplyQueue::default();
+    put(&mut replies, b"first", Some(10));
+    put(&mut replies, b"second", Some(20));
+    replies.cut_off(at(10));
+    put(&mut replies, b"third", None);
+    assert!(replies.has_last_replies());
+    assert_eq!(take(&mut replies, 20), b"first");
+    assert!(!replies.has_last_replies() && !replies.is_sendable(at(20)));
+}
+
+#[test]
 fn a_partly_sent_buffer_counts_as_a_whole() {
     // The runtime frees it only after its last byte.
     let mut replies = ReplyQueue { in_flight_bytes: 1000, ..ReplyQueue::default() };
