@@ -187,6 +187,8 @@ struct CoreLoop {
     handshake_deadlines: VecDeque<(ConnId, u64)>,
     /// Connections that only discard input until they close, and their deadlines, in order.
     lingering: VecDeque<(ConnId, u64)>,
+    /// Those that still count as clients instead, and since when they linger.
+    lingering_clients: Vec<(ConnId, u64)>,
     /// Rate-limits the logging of failed TLS clients.
     tls_errors: tls_io::TlsErrorLog,
     /// A reused buffer for decrypted input.
@@ -257,6 +259,7 @@ impl CoreLoop {
             handshakes: Default::default(),
             handshake_deadlines: VecDeque::new(),
             lingering: VecDeque::new(),
+            lingering_clients: Vec::new(),
             tls_errors: tls_io::TlsErrorLog::default(),
             plaintext: Vec::new(),
             tls_ready_to_send: Vec::new(),

@@ -198,17 +198,18 @@ pub(super) fn update_service(core: &mut Core) {
 fn close_clients(core: &mut Core, after_replies: bool) {
     let clients = core.sessions().filter(|session| !session.is_replica());
     for conn in clients.map(|session| session.conn).collect::<Vec<ConnId>>() {
-        // A client that still sends requests must be able to read its last replies.
-        if let Some(session) = core.sessions.get_mut(conn).filter(|it| !it.is_internal()) {
-            session.close_after_error();
-        }
         core.kill_client(conn, after_replies);
     }
 }
 
 /// Whether a client was executing a command, or moving between cores, while the others were closed.
 pub(crate) fn has_missed_demotion(core: &Core, session: &Session) -> bool {
-    let gate = core.slot_view.as_ref().and_then(|slots| slots.group_gate.as_ref());
+    predates_demotion(session, core.slot_view.as_deref())
+}
+
+/// Whether a client has connected before this node last ceased to be the primary.
+pub(crate) fn predates_demotion(session: &Session, slots: Option<&SlotView>) -> bool {
+    let gate = slots.and_then(|slots| slots.group_gate.as_ref());
     gate.is_some_and(|gate| session.id < gate.first_current_client)
         && !session.is_replica()
         && !session.is_internal()

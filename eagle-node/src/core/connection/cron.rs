@@ -13,7 +13,7 @@ use crate::{
     core::{
         Core, PENDING_INPUT_MAX,
         blocked::table::WakeOn,
-        cluster::failover_group::has_lost_forwarder,
+        cluster::failover_group::{has_lost_forwarder, predates_demotion},
         connection::{
             fairness::PENDING_INPUT_CROWDED,
             table::{BufferSizes, SessionTable},
@@ -21,9 +21,11 @@ use crate::{
         event::CoreActions,
         metrics::stats::CoreStats,
     },
-    engine::{durability::commit_gate::DurableWatermarks, replication::StreamEvent},
+    engine::{
+        durability::commit_gate::{CommitGate, DurableWatermarks},
+        replication::StreamEvent,
+    },
     origin::{ConnId, TurnTime},
-    shared::SharedState,
 };
 
 /// How long replies are held back to be sent together with later ones, in microseconds: longer than
@@ -91,14 +93,11 @@ impl Core {
                 // It does not wait for the script, which has set the earlier replies aside.
                 session.close_after_sendable(watermarks);
             }
-            let open_count = &mut self.sessions.open_count;
-            if exceeded.is_some() || session.close_state == CloseState::Immediate {
-                let is_cut_off = exceeded.is_none() && session.client_replies().is_cut_off();
-                if is_cut_off && session.client_replies().has_last_replies() {
-                    send_last_replies(session, watermarks, now, actions);
-                } else {
-                    close(session, is_cut_off, (open_count, &self.shared), actions);
-                }
+            if exceeded.is_some() {
+                close(session, false, actions);
+                continue;
+            } else if session.close_state == CloseState::Immediate {
+                send_last_replies(session, watermarks, now, actions);
                 continue;
             }
             apply_backpressure(session, input_max, actions);
@@ -121,14 +120,25 @@ impl Core {
                 }
             }
             if is_ready_to_close(session) {
-                let lingers = session.close_state == CloseState::AfterError;
-                close(session, lingers, (open_count, &self.shared), actions);
+                self.close_finished_session(conn, actions);
             }
         }
         // The loop executes no commands, so it cannot have marked further sessions.
         self.sessions.to_flush = marked;
         drop_ended_lingers(&mut self.sessions);
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
+    }
+
+    /// Closes a connection whose replies have all been sent.
+    fn close_finished_session(&mut self, conn: ConnId, actions: &mut CoreActions) {
+        let session = self.sessions.all.get_mut(conn).expect("it is being flushed");
+        let is_error = session.close_state == CloseState::AfterError;
+        if is_error && !session.socket.is_eof {
+            // It does not count as a client while it reads its last reply.
+            client_limit::release(session, &mut self.sessions.open_count, &self.shared);
+        }
+        let is_demoted = predates_demotion(session, self.slot_view.as_deref());
+        close(session, is_error || is_demoted, actions);
     }
 
     /// Marks the sessions whose replies can now be sent: those that waited until the log was
@@ -201,7 +211,7 @@ impl Core {
             if self.sessions.idle_tracker.check_idle(session, &self.config, watermarks, now)
                 || exceeded_limit(session, &self.config, now).is_some()
                 || client_limit::is_login_overdue(session, now)
-                || session.output_timers.cutoff_deadline_us.is_some_and(|us| us <= now.mono_us)
+                || are_replies_overdue(session, &self.engine.gate, now)
                 || has_lost_forwarder(session, self.slot_view.as_deref(), &self.config, now)
             {
                 session.close_state = CloseState::Closed;
@@ -366,30 +376,38 @@ fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut C
     }
 }
 
-/// Sends what precedes the cutoff of a connection, until its deadline.
+/// Sends what precedes the cutoff of a connection, if it has one, and then closes it.
 fn send_last_replies(
     session: &mut Session,
     watermarks: DurableWatermarks,
     now: TurnTime,
     actions: &mut CoreActions,
 ) {
+    if !session.client_replies().has_last_replies() {
+        // A pause would wait for a write that gets no reply, for as long as its session lingers.
+        let is_writing = session.replies.pending_write_count() > 0 || session.has_started_writing();
+        let lingers = session.client_replies().is_cut_off() && !is_writing;
+        return close(session, lingers, actions);
+    }
     session.output_timers.cutoff_deadline_us.get_or_insert(now.mono_us + LAST_REPLIES_US);
     if session.client_replies().is_sendable(watermarks) {
         actions.send.push(session.conn);
     }
 }
 
+/// Whether a client has not read its last replies in time, or waits for a disk that has failed. A
+/// script that was running at the failure gets its gate only afterwards.
+fn are_replies_overdue(session: &Session, gate: &CommitGate, now: TurnTime) -> bool {
+    match session.output_timers.cutoff_deadline_us {
+        Some(deadline_us) => deadline_us <= now.mono_us,
+        None => gate.has_failed() && session.replies.awaits_durability(gate.watermarks()),
+    }
+}
+
 /// Asks the runtime to close a connection. If it `lingers`, a client that continues to send can
 /// still read its replies.
-fn close(
-    session: &mut Session,
-    lingers: bool,
-    (open_count, shared): (&mut usize, &SharedState),
-    actions: &mut CoreActions,
-) {
+fn close(session: &mut Session, lingers: bool, actions: &mut CoreActions) {
     if lingers && !session.socket.is_eof {
-        // It does not count as a client meanwhile.
-        client_limit::release(session, open_count, shared);
         if !session.is_in_transaction() {
             session.input = InputBuffer::default();
         }

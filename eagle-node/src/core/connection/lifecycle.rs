@@ -89,6 +89,11 @@ impl Core {
         }
     }
 
+    /// Whether a connection counts towards `maxclients`.
+    pub(crate) fn counts_as_client(&self, conn: ConnId) -> bool {
+        self.sessions.get(conn).is_some_and(|session| session.socket.permit.is_some())
+    }
+
     /// Closes a connection, either after its replies are sent or immediately, dropping unsent
     /// replies.
     pub fn kill_client(&mut self, conn: ConnId, after_replies: bool) {

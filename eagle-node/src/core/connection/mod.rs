@@ -94,8 +94,8 @@ pub enum CloseState {
     Open,
     /// Accepts no more requests, and closes once its replies are sent.
     AfterReplies,
-    /// Likewise, but the client must be able to read them even if it continues to send: the last
-    /// one gives the reason, or the node was demoted.
+    /// Likewise, but the last reply gives the reason. The client must be able to read it, even if
+    /// it continues to send.
     AfterError,
     /// Closed at the end of the turn, even with unsent replies. Only those before a cutoff are
     /// still sent ([`Session::close_after_sendable`]).

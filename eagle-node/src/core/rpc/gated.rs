@@ -182,7 +182,7 @@ impl Core {
         self.drop_undurable_replies();
     }
 
-    /// Whether a reply or a response waits for the replicas or for this node's disk.
+    /// Whether a reply or a response waits for the replicas, or for a disk that has not failed.
     pub(crate) fn has_gated_replies(&self) -> bool {
         let watermarks = self.engine.gate.watermarks();
         let is_gated = |session: &Session| {
@@ -190,8 +190,9 @@ impl Core {
             outer.unwrap_or(&session.replies).awaits_durability(watermarks)
         };
         !self.engine.gate.replicas.is_fully_acked()
-            || self.peers.gated_responses.iter().any(|queue| !queue.is_empty())
-            || self.sessions.all.connections().any(is_gated)
+            || !self.engine.has_storage_failed()
+                && (self.peers.gated_responses.iter().any(|queue| !queue.is_empty())
+                    || self.sessions().any(is_gated))
     }
 
     /// Closes the connections with gated replies, whose positions will never be reached.

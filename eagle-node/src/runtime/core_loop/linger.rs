@@ -1,18 +1,21 @@
-//! Lingering close: a connection has been sent its last reply before an error or a demotion closes
-//! it, and its client may still be sending. That input is discarded.
+//! Lingering close: a connection has been sent its last reply, and its client may still be sending.
+//! That input is discarded.
 //!
 //! Closing a socket with unread input resets the connection, and the client's kernel then drops any
 //! unread reply. So the node shuts down its write side, keeps reading, and closes when the client
 //! does. A client that continues is cut off after a time or a byte limit, as is the oldest one when
-//! too many linger at once, preferably one whose replies have arrived.
+//! too many linger at once.
+//!
+//! A demotion closes all clients at once. Those still count towards `maxclients`, so their number
+//! needs no limit, but they only linger briefly once their replies have arrived.
 
 use super::{super::ring::InputChunk, CoreLoop};
 use crate::origin::{ConnId, TurnTime};
 
 /// How long a connection may linger, in microseconds: the same as in nginx (`lingering_time`).
 const LINGER_TIMEOUT_US: u64 = 30_000_000;
-/// For how much of that time its undelivered replies delay a shutdown.
-const SHUTDOWN_DELAY_US: u64 = 2_000_000;
+/// How long one that counts as a client lingers at least, and may delay a shutdown.
+const CLIENT_LINGER_US: u64 = 2_000_000;
 /// Bytes that it may still send: the default limit of a request (`client-query-buffer-limit`).
 pub(crate) const LINGER_BYTES_MAX: u64 = 1 << 30;
 /// Maximum number of lingering connections per core. Their descriptors are in addition to those of
@@ -24,28 +27,21 @@ impl CoreLoop {
     pub(super) fn start_lingering(&mut self, conn: ConnId, now: TurnTime) {
         self.connections.start_lingering(conn);
         self.arm_receive(conn);
+        if self.core.counts_as_client(conn) {
+            return self.lingering_clients.push((conn, now.mono_us));
+        }
         self.lingering.push_back((conn, now.mono_us + LINGER_TIMEOUT_US));
         if self.lingering.len() > LINGERING_MAX {
             let (connections, lingering) = (&mut self.connections, &mut self.lingering);
             lingering.retain(|(conn, _)| {
                 connections.get(*conn).is_some_and(|connection| !connection.closing)
             });
-            if lingering.len() > LINGERING_MAX {
-                let delivered = lingering.iter().position(|(conn, _)| {
-                    connections.get(*conn).is_some_and(|it| !it.has_undelivered_replies())
-                });
-                let (oldest, _) = lingering.remove(delivered.unwrap_or(0)).expect("an index");
+            if lingering.len() > LINGERING_MAX
+                && let Some((oldest, _)) = lingering.pop_front()
+            {
                 connections.close(oldest);
             }
         }
-    }
-
-    /// Whether the exit of the process could lose the last replies of a recent connection.
-    pub(super) fn awaits_lingering(&mut self, now: TurnTime) -> bool {
-        self.lingering.iter().any(|&(conn, until_us)| {
-            now.mono_us < until_us - LINGER_TIMEOUT_US + SHUTDOWN_DELAY_US
-                && self.connections.get(conn).is_some_and(|it| it.has_undelivered_replies())
-        })
     }
 
     /// Discards input received from a lingering connection. `more`: the receive stays armed.
@@ -80,5 +76,25 @@ impl CoreLoop {
             self.lingering.pop_front();
             self.connections.close(conn);
         }
+        let connections = &mut self.connections;
+        self.lingering_clients.retain(|&(conn, since_us)| {
+            let stays = match now.mono_us.saturating_sub(since_us) {
+                ..CLIENT_LINGER_US => true,
+                LINGER_TIMEOUT_US.. => false,
+                _ => connections.get(conn).is_some_and(|it| it.has_undelivered_replies()),
+            };
+            if !stays {
+                connections.close(conn);
+            }
+            stays
+        });
+    }
+
+    /// Whether the exit of the process could lose the last replies of a client.
+    pub(super) fn awaits_lingering(&mut self, now: TurnTime) -> bool {
+        self.lingering_clients.iter().any(|&(conn, since_us)| {
+            now.mono_us < since_us + CLIENT_LINGER_US
+                && self.connections.get(conn).is_some_and(|it| it.has_undelivered_replies())
+        })
     }
 }

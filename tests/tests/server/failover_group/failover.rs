@@ -78,19 +78,40 @@ fn a_handover_delivers_the_reply_that_a_running_script_has_set_aside() {
 }
 
 #[test]
-fn a_client_that_continues_to_send_reads_its_replies_after_a_handover() {
-    // The element fits the server's socket buffer, but not the client's. A reset would drop it.
-    let group = TestGroup::formed(&LONG_TIMEOUT);
-    let (mut producer, mut consumer, job) =
-        (group.connect(0), group.connect(0), "j".repeat(400_000));
-    producer.request(&["RPUSH", "jobs", &job]);
-    consumer.send(&[words("LPOP jobs")]);
-    group.wait_for_reply(0, "LLEN jobs", "0");
+fn clients_that_continue_to_send_read_their_replies_after_a_handover() {
+    // An element fits the server's socket buffer, but not the client's. A reset would drop it.
+    let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &["--shards", "1"]].concat());
+    let (mut producer, job) = (group.connect(0), "j".repeat(400_000));
+    // These are more than may linger after an error.
+    let mut consumers: Vec<_> = (0..40).map(|_| group.connect(0)).collect();
+    for consumer in &mut consumers {
+        producer.request(&["RPUSH", "jobs", &job]);
+        consumer.send(&[words("LPOP jobs")]);
+    }
+    group.wait_for_reply(0, "EXISTS jobs", "0");
     group.fail_over([0, 1], "PING");
     assert!(producer.is_closed_by_server());
     group.wait_for_reply(0, "ROLE", "slave");
-    consumer.send(&[words("PING")]);
-    assert_eq!(consumer.reply().map(|reply| show(&reply).len()), Some(job.len()));
+    for consumer in &mut consumers {
+        consumer.send(&[words("PING")]);
+        assert_eq!(consumer.reply().map(|reply| show(&reply).len()), Some(job.len()));
+    }
+}
+
+#[test]
+fn a_failed_disk_does_not_delay_a_handover() {
+    // The reply to this client never comes, and the client does not close its socket.
+    let options = ["--pool", "file", "--sync", "always", "--enable-debug-command", "yes"];
+    let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &options, &["--shards", "1"]].concat());
+    let mut writer = group.connect(0);
+    assert_eq!(writer.text("SET k before"), "OK");
+    assert_eq!(group.call(0, "DEBUG STORAGE FAIL-SYNC 5"), "OK");
+    assert_ne!(writer.text("SET k after"), "OK");
+    group.wait_for("the handover", || {
+        let reply = group.call(0, "FAILOVER TIMEOUT 20000");
+        assert!(!reply.contains("take too long"), "{reply}");
+        group.call(0, "ROLE").starts_with("slave").then_some(())
+    });
 }
 
 #[test]
