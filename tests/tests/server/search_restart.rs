@@ -187,6 +187,14 @@ impl Node {
         }
     }
 
+    /// Waits until expired keys and fields are removed. A start would index those hashes again.
+    fn await_expiry(&mut self) {
+        wait_until("all expiries are done", || {
+            let info = text(&self.call("INFO keyspace"));
+            info.contains(",expires=0,") && info.contains(",subexpiry=0")
+        });
+    }
+
     /// The number of keys that core 0 had to index again at this start.
     fn reindexed_keys(&self) -> u32 {
         const LINE: &str = "Shard 0 has its search indexes ready, after reading ";
@@ -205,6 +213,7 @@ fn a_restart_indexes_only_the_tail_of_the_log() {
     // Nothing after a clean stop, and after a crash at most the keys written since the save.
     let mut node = Node::new(1, 1);
     node.check("at first");
+    node.await_expiry();
     node.stop("TERM");
     node.start();
     assert_eq!(node.reindexed_keys(), 0);
@@ -336,6 +345,7 @@ fn a_full_disk_during_a_save_keeps_the_previous_file() {
     let mut node = Node::new(7, 1);
     // This waits for the initial scans. After an unfinished one, a start would read all keys.
     node.check("at first");
+    node.await_expiry();
     node.stop("TERM");
     let (previous, unfinished) =
         (fs::read(node.file()).expect("a file"), node.file().with_extension("search.new"));
