@@ -53,6 +53,7 @@ impl ShardEngine {
             // Such a pool still works, and its last snapshot must have whole transactions.
             && (reason != WriteRefusal::PoolUnlinked || spec.writes() && scope.may_wait())
         {
+            self.transactions.has_refused_write |= spec.writes() && self.gate.has_failed();
             return Admission::Refused(reason);
         }
         if spec.flags.contains(CommandFlags::DENYOOM) {

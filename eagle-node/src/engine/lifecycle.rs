@@ -126,6 +126,8 @@ impl ShardEngine {
 
     /// Whether the commit of a client's open group needs this shard: it has written, or failed to.
     pub(crate) fn has_written_for(&self, client: ClientId) -> bool {
-        self.shard.group_has_records() || self.transactions.aborted == Some(client)
+        self.shard.group_has_records()
+            || self.transactions.has_refused_write
+            || self.transactions.aborted == Some(client)
     }
 }

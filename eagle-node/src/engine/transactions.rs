@@ -49,6 +49,8 @@ pub(crate) struct TransactionTable {
     pub(super) aborted: Option<ClientId>,
     /// Whether an atomic group is open.
     in_atomic_group: bool,
+    /// The failed disk has refused a write since that group began.
+    pub(super) has_refused_write: bool,
 }
 
 impl TransactionTable {
@@ -271,6 +273,7 @@ impl ShardEngine {
     pub(crate) fn begin_atomic_group(&mut self) -> bool {
         let is_new = !std::mem::replace(&mut self.transactions.in_atomic_group, true);
         if is_new && !self.shard.config().is_memory_only {
+            self.transactions.has_refused_write = false;
             self.shard.begin_group();
         }
         is_new

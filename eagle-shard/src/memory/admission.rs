@@ -108,16 +108,10 @@ impl WriteRefusal {
         }
     }
 
-    /// Whether it applies to the first write of a script. A shard whose disk has failed refuses
-    /// its own commands, and a script that has locked it may not need it.
+    /// Whether it applies to the first write of a script, on whichever shard. Otherwise the script
+    /// could change the other shards before this one refuses it.
     #[must_use]
     pub fn stops_script(self, grows_data: bool) -> bool {
-        match self {
-            Self::Memory | Self::Cgroup | Self::Ids | Self::Space => grows_data,
-            Self::SpaceForScripts | Self::SpaceForMarkers | Self::Damaged | Self::PoolUnlinked => {
-                true
-            }
-            Self::DiskFull | Self::DiskError | Self::Aborted => false,
-        }
+        grows_data || !matches!(self, Self::Memory | Self::Cgroup | Self::Ids | Self::Space)
     }
 }

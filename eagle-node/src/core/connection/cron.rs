@@ -383,13 +383,14 @@ fn send_last_replies(
     now: TurnTime,
     actions: &mut CoreActions,
 ) {
+    // A pause would wait for a write that gets no reply, for as long as its session stays.
+    let is_writing = session.replies.pending_write_count() > 0 || session.has_started_writing();
     if !session.client_replies().has_last_replies() {
-        // A pause would wait for a write that gets no reply, for as long as its session lingers.
-        let is_writing = session.replies.pending_write_count() > 0 || session.has_started_writing();
         let lingers = session.client_replies().is_cut_off() && !is_writing;
         return close(session, lingers, actions);
     }
-    session.output_timers.cutoff_deadline_us.get_or_insert(now.mono_us + LAST_REPLIES_US);
+    let deadline_us = now.mono_us + if is_writing { 0 } else { LAST_REPLIES_US };
+    session.output_timers.cutoff_deadline_us.get_or_insert(deadline_us);
     if session.client_replies().is_sendable(watermarks) {
         actions.send.push(session.conn);
     }

@@ -20,7 +20,7 @@
 //!   Recovery applies a group entirely or not at all. A transaction that fits in one group needs no
 //!   markers and no further messages.
 //! - If a shard can no longer write, a transaction may remain undecided. Its keys stay locked until
-//!   the restart.
+//!   the restart, and replicas get none of its writes.
 //!
 //! Without persistence, shards write none of this.
 
@@ -111,6 +111,10 @@ impl Core {
         let has_written = writers.contains(self.id.0);
         let position =
             has_written.then(|| self.engine.prepare((self.id, conn), writers, durability));
+        if has_written && self.engine.has_storage_failed() {
+            // The disk may have failed between two of its commands.
+            self.engine.propagate_transaction_abort((self.id, conn));
+        }
         self.release_locks(&locks, conn);
         self.send_transaction_reply(session, position, now);
     }
@@ -135,8 +139,10 @@ impl Core {
     }
 
     /// Aborts a transaction after a shard failed to write its part. The other participants also
-    /// stop accepting writes.
+    /// stop accepting writes. Replicas get nothing of it, because that shard may have refused some
+    /// of its commands.
     pub(crate) fn abort_transaction(&mut self, conn: ConnId) {
+        self.engine.propagate_transaction_abort((self.id, conn));
         for shard in self.engine.writers(conn).cloned().unwrap_or_default().iter() {
             self.send_notice(CoreId(shard), conn, RequestKind::Abort, &[]);
         }

@@ -115,6 +115,34 @@ fn a_failed_disk_does_not_delay_a_handover() {
 }
 
 #[test]
+fn replicas_get_no_part_of_a_script_whose_disk_fails() {
+    // One of the two shards refuses its write, whereas the other would accept its own.
+    const SCRIPT: &str = "repeat local a, b = redis.pcall('incr', KEYS[1]), \
+        redis.pcall('incr', KEYS[2]) until type(a) == 'table' or type(b) == 'table'";
+    let options = "--pool file --sync always --enable-debug-command yes \
+        --busy-reply-threshold 3600000";
+    let options: Vec<_> = LONG_TIMEOUT.into_iter().chain(options.split(' ')).collect();
+    for (core, fails_first) in [(0, false), (1, false), (1, true)] {
+        let group = TestGroup::formed(&options);
+        let fail = || {
+            assert_eq!(group.call(0, &format!("DEBUG STORAGE FAIL-SYNC 5 {core}")), "OK");
+            let replies = ["SET c 1", "SET d 1"].map(|command| group.call(0, command));
+            assert!(replies.iter().any(|reply| reply != "OK"), "one key is on that shard");
+        };
+        let mut client = group.connect(0);
+        fails_first.then(fail);
+        client.send(&[["EVAL", SCRIPT, "2", "a", "b"]]);
+        if !fails_first {
+            group.wait_for_reply(0, "INFO commandstats", "cmdstat_incr:");
+            fail();
+        }
+        assert_eq!(client.reply().is_some(), fails_first, "a partial script gets no reply");
+        group.fail_over([0, 1], "PING");
+        assert_eq!(group.on_primary("EXISTS a b"), (1, "0".to_owned()), "{core} {fails_first}");
+    }
+}
+
+#[test]
 fn a_primary_without_a_majority_closes_its_clients_and_serves_nothing() {
     // It cannot learn of a successor, so its clients would otherwise wait forever.
     let group = TestGroup::formed(&SHORT_TIMEOUT);
