@@ -356,7 +356,8 @@ impl Log {
             for index in freed {
                 let body_of = (index != head).then_some(head);
                 sync.freed_extents.enqueue(index, body_of, extent.first_death(), self.position);
-                if sync.synced.covers(sequence) {
+                // Recovery writes its seals to extents that are synced already.
+                if sync.is_recovered && sync.synced.covers(sequence) {
                     sync.freed_extents.allow_early_release();
                 }
             }

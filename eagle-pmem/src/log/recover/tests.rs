@@ -96,6 +96,30 @@ fn a_merged_group_is_recovered_atomically() {
 }
 
 #[test]
+fn the_seal_of_a_dead_extent_reaches_the_file() {
+    // Without it, a second crash before its header is invalidated would make it look damaged.
+    let mut file = empty_pool();
+    let (mut log, _) = open(&mut file);
+    let limit = append(&mut log, 1).byte_offset() as usize + EXTENT / 2;
+    write(&mut log, &mut file);
+    let last_byte = |file: &[u8]| file.iter().take(limit).rposition(|byte| *byte != 0);
+    let unsealed = last_byte(&file);
+    let (mut log, mut scan) = start_recovery(&file);
+    log.set_resident_limit(0);
+    while let Some(offset) = log.scan_next(&mut scan).map(|found| found.offset) {
+        log.mark_recovered_dead(offset);
+    }
+    assert_eq!(log.end_scan(scan).0.damage, []);
+    while !log.is_recovered() {
+        while log.release_memory() {}
+        write(&mut log, &mut file);
+        let mark = log.begin_sync();
+        log.end_sync(mark);
+    }
+    assert!(last_byte(&file) > unsealed);
+}
+
+#[test]
 fn a_command_does_not_depend_on_a_later_run() {
     // The commit acknowledges the first command, but the run's body waits for a sync.
     let mut file = empty_pool();
