@@ -98,7 +98,7 @@ pub enum CloseState {
     /// it continues to send.
     AfterError,
     /// Closed at the end of the turn, even with unsent replies. Only those before a cutoff are
-    /// still sent ([`Session::close_after_sendable`]).
+    /// still sent (`Session::close_after_sendable`).
     Immediate,
     /// The runtime was asked to close it.
     Closed,

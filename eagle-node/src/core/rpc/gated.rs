@@ -190,7 +190,7 @@ impl Core {
             outer.unwrap_or(&session.replies).awaits_durability(watermarks)
         };
         !self.engine.gate.replicas.is_fully_acked()
-            || !self.engine.has_storage_failed()
+            || !self.engine.gate.has_failed()
                 && (self.peers.gated_responses.iter().any(|queue| !queue.is_empty())
                     || self.sessions().any(is_gated))
     }
