@@ -139,8 +139,8 @@ impl Core {
     }
 
     /// Aborts a transaction after a shard failed to write its part. The other participants also
-    /// stop accepting writes. Replicas get nothing of it, because that shard may have refused some
-    /// of its commands.
+    /// stop accepting writes. The failed shard may have refused some of the commands, so the
+    /// coordinator leaves the transaction out of the replication stream.
     pub(crate) fn abort_transaction(&mut self, conn: ConnId) {
         self.engine.propagate_transaction_abort((self.id, conn));
         for shard in self.engine.writers(conn).cloned().unwrap_or_default().iter() {
