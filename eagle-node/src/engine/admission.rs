@@ -53,7 +53,7 @@ impl ShardEngine {
             // Such a pool still works, and its last snapshot must have whole transactions.
             && (reason != WriteRefusal::PoolUnlinked || spec.writes() && scope.may_wait())
             // The failed write is retried, so a transaction would commit without the refused part.
-            && (reason != WriteRefusal::DiskFull || !self.may_be_in_write_transaction(context))
+            && (reason != WriteRefusal::DiskFull || !context.meta.is_needed_by_transaction())
         {
             self.transactions.has_refused_write |= spec.writes() && self.gate.has_failed();
             return Admission::Refused(reason);
@@ -71,13 +71,6 @@ impl ShardEngine {
         }
         // Its size only matters once a reservation fails, because it may store nothing.
         self.admit_to_pool(WriteSize::short(SpaceClass::of(spec)), context.now)
-    }
-
-    /// Whether a command may belong to a transaction that writes, and that has begun on this shard.
-    fn may_be_in_write_transaction(&self, context: &RequestContext<'_>) -> bool {
-        let RequestMeta { spec, scope, is_step_of_write, .. } = context.meta;
-        scope.is_locked()
-            && (spec.writes() || is_step_of_write || !self.transactions.admitted.is_empty())
     }
 
     /// Frees space for a write of about `bytes` on this core's shard. Its *headroom* is the memory

@@ -183,6 +183,12 @@ impl RequestMeta {
         }
     }
 
+    /// Whether a transaction that has begun would lose some of its writes without it.
+    pub(crate) fn is_needed_by_transaction(&self) -> bool {
+        let writes = self.spec.writes() || self.is_step_of_write;
+        self.scope.is_locked() && (writes || self.reply_use == ReplyUse::WritingScript)
+    }
+
     /// The metadata of a keyless command with default settings, for internal use.
     #[inline]
     pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {

@@ -1,6 +1,8 @@
 //! Tests real processes with file pools: locked, slow, full and failing storage, and recovery after
 //! a restart.
 
+mod transactions;
+
 use std::{sync::Arc, time::Duration};
 
 use eagle_resp::RespValue;
@@ -304,37 +306,6 @@ fn a_write_that_finds_no_space_is_tried_again() {
             conn.call(&["MGET", "key", "other"]),
             RespValue::Array([b"v", b"w"].map(|v| RespValue::Bulk(v.to_vec())).into())
         );
-    }
-}
-
-#[test]
-fn a_command_that_has_begun_finishes_on_a_full_disk() {
-    // It has locked one shard, and waits for a script on the other. The keys a and c share a shard,
-    // as do b and d. If the pauses miss that moment, it runs or is refused as a whole anyway.
-    const SCRIPT: &[u8] = b"redis.call('exists', KEYS[1]) for i = 1, 6e7 do end";
-    let pause = || std::thread::sleep(Duration::from_millis(50));
-    for [locked, awaited, other] in [[b"a", b"b", b"c"], [b"b", b"a", b"d"]] {
-        let options = ["--shards", "2", "--sync", "always", "--busy-reply-threshold", "3600000"];
-        let (node, mut conn) = file_node(&options);
-        let [mut script, mut writer, mut filler] =
-            [(); 3].map(|()| RawClient::connect(node.address()));
-        assert_eq!(conn.call(&["MSET", "c", "0", "d", "0"]), ok());
-        script.send(&[b"EVAL", SCRIPT, b"1", awaited]);
-        pause();
-        writer.send(&[b"MSET", locked, b"1", awaited, b"1"]);
-        pause();
-        assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]), ok());
-        filler.send(&[b"SET", other, b"1"]);
-        pause();
-        script.reply().expect("it ends");
-        pause();
-        assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), ok());
-        let count = if writer.reply().expect("there is space") == ok() { 2 } else { 0 };
-        let exists = wait_for(|| match conn.call(&["EXISTS", "a", "b"]) {
-            RespValue::Integer(exists) => Ok(exists),
-            other => Err(format!("{other:?}")),
-        });
-        assert_eq!(exists, count);
     }
 }
 

@@ -96,7 +96,6 @@ impl Core {
                 && (session.replies.is_muted()
                     || session.replies.awaits_durability(self.engine.gate.storage_watermarks()))
                 && locks.shards.iter().any(|(core, _)| *core == self.id)
-                && self.engine.storage_error().is_none()
             {
                 self.enlist_shard(self.id, conn);
             }
