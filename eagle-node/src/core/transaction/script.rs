@@ -207,9 +207,10 @@ impl Session {
     /// Whether its script can end early without leaving a transaction half done.
     pub(crate) fn may_stop_script(&self) -> bool {
         let is_single_command = self.queued_count().is_none_or(|requests| requests == 1);
-        self.script
-            .as_ref()
-            .is_some_and(|it| it.is_read_only || is_single_command && !it.has_written)
+        self.script.as_ref().is_some_and(|it| {
+            let cannot_write = it.refusal.is_some_and(|refusal| refusal.stops_script(false));
+            it.is_read_only || cannot_write || is_single_command && !it.has_written
+        })
     }
 
     /// The client's reply queue.

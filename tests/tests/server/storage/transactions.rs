@@ -1,4 +1,4 @@
-//! Tests transactions on two shards that have begun when a disk fills or fails.
+//! Tests transactions on two shards when a disk fills or fails.
 //!
 //! The keys b and d are on shard 0, and a and c on shard 1. If the pauses of a test miss the moment
 //! that it describes, the transaction runs or is refused as a whole anyway.
@@ -75,6 +75,21 @@ fn a_script_that_has_written_may_read_on_a_full_disk() {
         let is_refused = matches!(script.reply().expect("there is space"), RespValue::Error(_));
         assert_eq!(integer(&mut conn, &["EXISTS", "a", "b"]), 2 * i64::from(is_refused));
     }
+}
+
+#[test]
+fn a_script_that_cannot_write_does_not_wait_for_a_full_disk() {
+    // Its transaction has locked all keys, so other clients would wait too.
+    let (node, mut conn) = file_node(&OPTIONS);
+    let mut writer = RawClient::connect(node.address());
+    assert_eq!(conn.call(&["SET", "b", "0"]), ok());
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28", "0"]), ok());
+    writer.send(&[b"SET", b"b", b"1"]);
+    assert!(node.wait_for_log("There is no space for a write"), "{}", node.log());
+    conn.run_pipeline(["MULTI", "PING"]);
+    conn.call(&["EVAL", "return redis.call('get', 'b')", "0"]);
+    assert!(matches!(conn.call(&["EXEC"]), RespValue::Array(_)));
+    assert_eq!(conn.call(&["SET", "a", "1"]), ok());
 }
 
 #[test]
