@@ -21,7 +21,7 @@ const PART_DIVISOR: u64 = 4;
 /// memory is short.
 const TOMBSTONES_DIVISOR: u64 = 2;
 /// Free extents stay resident up to this fraction of the shard's share of `maxmemory`.
-pub(crate) const RESIDENT_FREE_DIVISOR: u64 = 64;
+const RESIDENT_FREE_DIVISOR: u64 = 64;
 
 /// The memory of a shard, or of all, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

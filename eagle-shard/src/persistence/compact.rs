@@ -45,7 +45,7 @@ use crate::{
     background::debt::Debt,
     call::UnixMs,
     dash::{HashedKey, LookupHint},
-    memory::{evict::EvictThreshold, footprint::RESIDENT_FREE_DIVISOR},
+    memory::evict::EvictThreshold,
     shard::Shard,
 };
 use smallvec::SmallVec;
@@ -371,7 +371,6 @@ impl Shard {
     fn update_write_load(&mut self) -> u64 {
         let (now, compactor) = (self.now, &mut self.compactor);
         let (writes, tombstones) = (self.stats.writes, self.log.usage().bytes_tombstones);
-        let new_writes = writes.saturating_sub(compactor.last_writes);
         // Deletes add no debt.
         let has_deleted =
             writes != compactor.last_writes && tombstones > compactor.last_tombstone_bytes;
@@ -385,24 +384,18 @@ impl Shard {
         compactor.pause_ms = now.0 - compactor.appended_at.0;
         let totals = (self.log.position().raw(), self.stats.moved_bytes);
         let appended = compactor.write_load.update(now, totals, self.log.usage().bytes_used);
-        compactor.write_load.count_writes(new_writes);
         self.limit_resident_free();
         appended
     }
 
     /// Sets how many free extents keep their memory for reuse.
     pub(crate) fn limit_resident_free(&mut self) {
-        // A freed extent of a file is reusable only after two syncs.
         let (load, extent) = (&self.compactor.write_load, self.config.extent_size as u64);
         let needed = match self.config.is_memory_only {
             true => u64::MAX,
-            // The extents of a second are freed together, after its sync.
-            false if load.has_long_writes() && self.log.file().is_some() => load
-                .rate()
-                .next_multiple_of(extent)
-                .min(EXTENTS_MIN * extent)
-                .max(load.recent_bytes()),
-            false => load.spare_bytes(self.log.usage().bytes_live / RESIDENT_FREE_DIVISOR),
+            // The extents of a second are freed together, after its sync. The limit is rounded
+            // down, so that the node's sum depends on its load and not on its number of shards.
+            false => load.rate().min(EXTENTS_MIN * extent).max(load.recent_bytes()),
         };
         let resident = needed.min(self.resident_free_bytes_max());
         self.log.set_resident_limit((resident >> extent.ilog2()) as usize);

@@ -98,8 +98,7 @@ fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
         run_until_idle(&mut shard, UnixMs(now.0 + QUIET_MS));
         let usage = shard.usage();
         assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * percent, "{usage:?}");
-        // A pool of this size retains free extents only for faster writes.
-        assert_eq!(usage.log_free_bytes > 0, in_place, "{usage:?}");
+        assert!(usage.log_free_bytes > 0, "{usage:?}");
         run_until_idle(&mut shard, UnixMs(now.0 + PURGE_AFTER_MS));
         assert_eq!(shard.usage().log_free_bytes, 0);
         shard.check().expect("the log's accounts");
@@ -107,15 +106,20 @@ fn idle_shard_keeps_little_dead_space_and_no_free_extents() {
 }
 
 #[test]
-fn a_small_pool_retains_free_extents_only_under_fast_writes() {
-    // Ten keys are overwritten for a second, at 8 or 40 MB a second.
-    for (writes, is_retained) in [(2000, false), (10_000, true)] {
-        let (mut shard, now) = (shard(false), UnixMs(1_700_000_000_000));
-        for step in 0..writes {
-            execute(&mut shard, &format!("set {} {}", step % 10, "v".repeat(4000)), now);
+fn a_pool_retains_no_more_free_extents_than_it_fills_in_a_second() {
+    // Ten keys are overwritten at 0.2, 0.6, 2 and 8 MB a second. Extents have 256 KiB.
+    for (writes, extents) in [(50, 0..=0), (150, 1..=2), (500, 1..=EXTENTS_MIN), (2000, 1..=7)] {
+        let (mut shard, mut now) = (shard(false), UnixMs(1_700_000_000_000));
+        let mut free_bytes_max = 0;
+        for _ in 0..10 {
+            now.0 += 1000;
+            for step in 0..writes {
+                execute(&mut shard, &format!("set {} {}", step % 10, "v".repeat(4000)), now);
+            }
+            run_until_idle(&mut shard, now);
+            free_bytes_max = free_bytes_max.max(shard.usage().log_free_bytes);
         }
-        run_until_idle(&mut shard, now);
-        assert_eq!(shard.usage().log_free_bytes > 0, is_retained, "{writes} writes");
+        assert!(extents.contains(&(free_bytes_max >> 18)), "{writes} writes: {free_bytes_max} B");
         run_until_idle(&mut shard, UnixMs(now.0 + PURGE_AFTER_MS));
         assert_eq!(shard.usage().log_free_bytes, 0);
     }

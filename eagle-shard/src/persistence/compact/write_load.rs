@@ -7,8 +7,6 @@ pub(super) const MODERATE_WRITE_RATE: u64 = 16 << 20;
 const PERIOD_MS: u64 = 1000;
 /// The time for which appends count as recent: that of a few syncs.
 const RECENT_MS: u64 = 250;
-/// From this mean size of a write on, faulting in its pages would be a quarter of its cost.
-const LONG_WRITE_BYTES: u64 = 8 << 10;
 /// A slice may overdraw the credit. Copies beyond this had other reasons, and are not paid back.
 const OVERDRAFT_BYTES_MAX: i64 = 4 << 20;
 
@@ -20,8 +18,6 @@ pub(super) struct WriteLoad {
     period: u64,
     /// The bytes appended in the previous period, and in this one.
     appended: [u64; 2],
-    /// Likewise, the write commands.
-    writes: [u64; 2],
     /// By how many bytes the appends exceed the copies.
     copy_credit: i64,
 }
@@ -39,22 +35,10 @@ impl WriteLoad {
         let period = now.0 / PERIOD_MS;
         if period != self.period {
             self.appended = [if period == self.period + 1 { self.appended[1] } else { 0 }, 0];
-            self.writes = [self.writes[1], 0];
             self.period = period;
         }
         self.appended[1] += appended;
         appended
-    }
-
-    /// Adds the write commands that belong to the last update.
-    pub(super) fn count_writes(&mut self, count: u64) {
-        self.writes[1] += count;
-    }
-
-    /// Whether the recent writes are long on average.
-    pub(super) fn has_long_writes(&self) -> bool {
-        let writes: u64 = self.writes.iter().sum();
-        writes > 0 && self.appended.iter().sum::<u64>() >= writes * LONG_WRITE_BYTES
     }
 
     /// The log's position at the last update.
@@ -71,13 +55,6 @@ impl WriteLoad {
     /// node's sum depends on its load and not on its number of shards.
     pub(super) fn recent_bytes(&self) -> u64 {
         self.rate() * RECENT_MS / 1000
-    }
-
-    /// The free pages that are worth keeping for the next appends. At a moderate rate, faulting in
-    /// new ones takes about a percent of a core, so only `negligible_bytes` are kept for that.
-    pub(super) fn spare_bytes(&self, negligible_bytes: u64) -> u64 {
-        let moderate = MODERATE_WRITE_RATE * RECENT_MS / 1000;
-        self.recent_bytes().saturating_sub(moderate.saturating_sub(negligible_bytes))
     }
 
     /// Whether compaction has copied less than was appended.
