@@ -27,8 +27,9 @@ use counters::PerfEvent;
 use limits::{CPU_FALLBACK_RATIO, CostComparison, CostKind, CostLimits};
 
 /// The rounds of each attempt. Most rows need only the first, so it is short. The last decides, so
-/// it must outlast the growth of a new pool: with 25 rounds, equal costs differed by up to 30 %.
-const ATTEMPT_ROUNDS: [usize; 4] = [3, 7, 15, 100];
+/// its median must lie beyond the growth of a new server's pool and buffers. That takes up to 100
+/// rounds if a round has only one or two long requests.
+const ATTEMPT_ROUNDS: [usize; 4] = [3, 7, 15, 400];
 const COMMAND_SHARDS: usize = 4;
 /// A server saves its indexes and graphs a moment after loading. On the one that is loaded last,
 /// those writes would count for the first row, so the last attempt pauses for this long.
