@@ -289,7 +289,7 @@ run_step() {
   failures=$((failures + 1))
   echo "FAILED: $1"
   tail -n 30 "/tmp/$1.log"
-  dmesg | grep 'Killed process'
+  dmesg | grep -E 'Killed process|nvme.* timeout'
   for id in $(docker ps --all --quiet); do
     inspect '.Name}} {{json .State' "$id"
     docker logs --tail 25 "$id"

@@ -101,9 +101,15 @@ STAGES
 # With -icount, the clock of a busy guest advances by 1 ns for each instruction. So the timeouts of
 # the health check and of the group hold as shipped, however slow the emulation is. The guest ends
 # with the kernel's panic when init exits.
+#
+# QEMU before 8.1 omits the memory barriers of a guest with one CPU. Its NVMe device can then miss a
+# request, which stalls the disk for a minute. Threads that share one host CPU need no barriers.
 run_guest() {
+  local cpu
+  cpu=$(sed -n 's/^Cpus_allowed_list:.*[^0-9]//p' /proc/self/status)
   local boot='root=/dev/nvme0n1 rootwait rw init=/init console=ttyS0 quiet panic=-1 mitigations=off'
-  TMPDIR=$work timeout 3h qemu-system-x86_64 -nodefaults -nic none -display none -no-reboot \
+  TMPDIR=$work timeout 3h taskset --cpu-list "$cpu" \
+    qemu-system-x86_64 -nodefaults -nic none -display none -no-reboot \
     -accel tcg -icount shift=0 -cpu Nehalem -m 2G -kernel "$guest/vmlinuz" \
     -append "$boot tsc=reliable tsc_early_khz=1000000 no_timer_check -- ${checks[*]}" \
     -drive "file=$guest/disk,format=raw,if=none,id=root,snapshot=on" \
