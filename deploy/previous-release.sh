@@ -6,7 +6,7 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 
-release=0.3.0 commit=ec400e257ec150fe912f5f11d8425491025a9103
+release=0.4.0 commit=a374db06b820f3c25695bef13b2a9558153c992f
 folder=$CARGO_TARGET_DIR/release-$release
 case "$*" in
   -h | --help) show_usage ;;

@@ -141,7 +141,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-cluster}
       containers:
         - name: eagledb
-          image: "eagledb:0.4.0"
+          image: "eagledb:0.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -244,7 +244,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: roles
-          image: "eagledb:0.4.0"
+          image: "eagledb:0.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -110,7 +110,7 @@ spec:
       terminationGracePeriodSeconds: 150
       containers:
         - name: eagledb
-          image: "eagledb:0.4.0"
+          image: "eagledb:0.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

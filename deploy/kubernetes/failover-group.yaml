@@ -140,7 +140,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: eagledb-group}
       containers:
         - name: eagledb
-          image: "eagledb:0.4.0"
+          image: "eagledb:0.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
