@@ -36,7 +36,9 @@ pub use self::{
     },
     effect::ReplEffect,
     planner::{KeyspacePlanner, ValuePlanner, ValueReads},
-    traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
+    traits::{
+        AuditRule, ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn,
+    },
     work_bound::{WorkBound, WorkPlanner},
 };
 use crate::{call::Call, error::Error, keyspace::relations::links::LinkedCommand, shard::Shard};
@@ -99,6 +101,8 @@ pub struct CommandSpec {
     pub repl_effect: ReplEffect,
     /// Which of its arguments are redacted in logs.
     pub secret_args: SecretArgs,
+    /// How the audit trail records it.
+    pub audit: AuditRule,
     /// Computes the access flags of keys marked [`KeyFlags::VARIABLE`].
     pub variable_flags: Option<VariableFlagsFn>,
     /// Rejects requests that are invalid in cluster mode.
@@ -695,6 +699,7 @@ impl CommandSpec {
         traits: CommandTraits::empty(),
         repl_effect: ReplEffect::Verbatim,
         secret_args: SecretArgs::None,
+        audit: AuditRule::IfAdmin,
         variable_flags: None,
         cluster_check: None,
         value_reads: ValueReads::All,

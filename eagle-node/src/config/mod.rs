@@ -177,6 +177,8 @@ pub struct Config {
     pub log_json: bool,
     /// Whether a crash is reported in the log.
     pub crash_log_enabled: bool,
+    /// Whether the log hides key names, values and arguments.
+    pub hides_user_data: bool,
     /// The process supervisor.
     pub supervised: SupervisorMode,
     /// `daemonize`, `pidfile` and `unixsocketgroup`.
@@ -639,6 +641,7 @@ fn blank_config() -> Config {
         logfile: String::new(),
         log_json: false,
         crash_log_enabled: false,
+        hides_user_data: false,
         supervised: SupervisorMode::No,
         launch: LaunchSettings::default(),
         proto_max_bulk_len: 0,

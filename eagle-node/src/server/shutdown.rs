@@ -35,12 +35,14 @@ use std::{
 
 use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart};
 use crate::{
+    audit::AuditTimer,
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
     datadir::{contents, pool_names, pools::PoolSet, scrub_file::ScrubFileWriter, snapshot},
     discovery::DiscoveryServer,
     file_ops,
     import::{known_files::KnownFiles, placed_snapshot},
+    log,
     os::{
         allocator::HeapTrimmer,
         host::{self, memory_monitor::MemoryMonitor},
@@ -124,6 +126,7 @@ impl ServerNode {
         let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
         let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
         let mut tls_reloader = TlsReloader::new(last_refresh);
+        let mut audit_timer = AuditTimer::new(last_refresh);
         let mut was_stopping = false;
         while exited_cores < self.cores {
             let event = self.next_event(self.wait_limit(&progress), &mut monitor);
@@ -158,6 +161,8 @@ impl ServerNode {
                 self.pool_repair.poll(&self.handles.shared);
                 self.save_small_files();
                 tls_reloader.poll(&self.handles.shared, last_refresh);
+                audit_timer.poll(last_refresh);
+                log::report_losses();
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
             }
             self.watch_cores();

@@ -65,6 +65,36 @@ pub enum TimeClass {
     Variable,
 }
 
+/// Whether the audit trail records a command, and with which arguments. These are counted from the
+/// first after the command's name and subcommand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuditRule {
+    /// It is recorded without arguments if it has the flag `ADMIN`. So no new administrative
+    /// command is missed, or reveals a secret.
+    IfAdmin,
+    /// It is not recorded, because it changes nothing of importance, and hands out no data set.
+    Never,
+    /// With so many arguments at most. None of them is a secret, a key or a value.
+    FirstArgs(usize),
+    /// With all arguments, but only if the first is one of these keywords (`ACL LOG RESET`).
+    ForKeywords(&'static [&'static str]),
+    /// With the directives, and the values that are not secret (`CONFIG SET`).
+    Settings,
+    /// With the user, and the rules that have no password (`ACL SETUSER`).
+    UserRules,
+    /// With the name of the library in its last argument (`FUNCTION LOAD`).
+    Library,
+    /// With all arguments, and without waiting for its result (`SHUTDOWN`).
+    Shutdown,
+}
+
+impl AuditRule {
+    /// With no arguments.
+    pub const NO_ARGS: Self = Self::FirstArgs(0);
+    /// With all arguments.
+    pub const ALL_ARGS: Self = Self::FirstArgs(usize::MAX);
+}
+
 /// Which arguments of a command are redacted in logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretArgs {

@@ -44,7 +44,7 @@ pub const GROUPS: &[DirectiveGroup] = &[
     group("Nodes of a cluster or failover group", "cluster.md",
         "cluster-* availability-zone deployment-name shard-ports"),
     group("Logs and monitoring", "monitoring.md",
-        "admin-* log* crash-* latency-* slowlog-* commandlog-*"),
+        "admin-* log* hide-* crash-* latency-* slowlog-* commandlog-*"),
     group("Service", "install.md", "supervised daemonize pidfile shutdown-*"),
     group("Scripts", "scripts.md", "script-* busy-reply-threshold"),
     group("Search", "search-queries.md", "search-*"),

@@ -83,7 +83,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("events-per-io-thread", ValueFormat::Integer(0, I32), "2").hidden(),
     inert("extended-redis-compatibility", ValueFormat::Flag, "no"),
     inert("hash-seed", ValueFormat::Text, "").startup_only(),
-    inert("hide-user-data-from-log", ValueFormat::Flag, "yes"),
     inert("hz", ValueFormat::Clamped(1, 500), "10"),
     inert("ignore-warnings", ValueFormat::Text, ""),
     inert("io-threads", ValueFormat::Integer(1, 256), "1").startup_only(),

@@ -280,7 +280,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("loglevel", ValueFormat::Choice(LogLevel::NAMES), "notice", ConfigField::LogLevel,
         "least severe messages that are logged").alias("log-level")
         .long("The least severe messages that are logged. 'debug' also logs each request, without \
-               keys and values."),
+               keys and values. Audit lines are written at any level."),
     fixed("logfile", ValueFormat::Text, "", ConfigField::Text(field!(logfile)),
         "path of the log, \"\" for standard output").alias("log-file")
         .long("The file of the log: a path, or a name in 'dir'. \"\" logs to standard output. To \
@@ -288,6 +288,10 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("log-json", ValueFormat::Flag, "no", ConfigField::Flag(field!(log_json)),
         "log lines of JSON")
         .long("Write each line of the log as JSON."),
+    live("hide-user-data-from-log", ValueFormat::Flag, "yes",
+        ConfigField::Flag(field!(hides_user_data)), "keep key names and values out of the log")
+        .long("Write '(redacted)' in place of key names, values and arguments in the log and in \
+               startup errors. With 'no', they name keys that are damaged or cannot be loaded."),
     live("crash-log-enabled", ValueFormat::Flag, "yes",
         ConfigField::Flag(field!(crash_log_enabled)), "log a report if the server crashes")
         .long("Log the cause and the stack if the server crashes, at any 'loglevel'. The report \

@@ -144,6 +144,8 @@ fn report_once(cause: CrashCause<'_>) {
     set_handler(libc::SIGALRM, Some(on_timeout));
     // SAFETY: no memory is passed.
     unsafe { libc::alarm(TIMEOUT_S) };
+    // The queued lines may say who has caused the crash.
+    log::wait_until_written();
     if log::logs_crashes() {
         match REPORT_STACK.try_lock().as_deref_mut() {
             Ok(Some(stack)) => corosensei::on_stack(stack, || report::write(cause)),

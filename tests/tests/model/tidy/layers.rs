@@ -25,6 +25,7 @@ const NODE_LAYERS: Layers = Layers {
         &["acl"],
         &["config"],
         &["log"],
+        &["audit"],
         &["release"],
         &["topology"],
         &["shared"],
@@ -64,6 +65,7 @@ const SHARD_LAYERS: Layers = Layers {
     dir: "eagle-shard/src/",
     levels: &[
         &["compact_sort"],
+        &["user_data"],
         &["glob"],
         &["geo"],
         &["murmur"],

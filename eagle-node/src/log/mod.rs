@@ -5,20 +5,23 @@
 //!  a core ─▶ formats its line ─▶ a bounded queue ─▶ a thread checks for rotation, and writes
 //! ```
 //!
-//! The levels have Redis' names; `notice` is meant for operators. No client data (keys, values,
-//! passwords) is logged. The level is process-wide, like standard output.
+//! The levels have Redis' names; `notice` is meant for operators. The level is process-wide, like
+//! standard output, and does not apply to audit lines. No password is logged, and a message wraps
+//! any key name, value or argument in [`eagle_shard::user_data::UserData`].
 //!
 //! No core (a thread that serves a shard) waits for the log's reader: lines that do not fit in the
-//! queue are dropped and counted ([`dropped_lines`]). The queue is flushed at exit
-//! ([`flush_at_exit`]). A file that was moved or removed is recreated for the next line, so it can
-//! be rotated at any time. As in Redis, a bare file name is relative to `dir`, and stays in that
-//! directory when `CONFIG SET` changes `dir`.
+//! `queue` are dropped, and a later line counts them ([`report_losses`]). The queue is flushed at
+//! exit ([`flush_at_exit`]). A file that was moved or removed is recreated for the next line, so it
+//! can be rotated at any time. As in Redis, a bare file name is relative to `dir`, and stays in
+//! that directory when `CONFIG SET` changes `dir`.
 //!
 //! The first lines identify the version, process and configuration ([`log_banner`]).
 //!
 //! Lines about a connection carry its ID and address (`connection{id=3 addr=...}`,
 //! [`connection_span`]). At `debug`, each request also carries its sequence number and command
 //! name.
+
+mod queue;
 
 use std::{
     ffi::CString,
@@ -29,12 +32,13 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Mutex, OnceLock, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
+use eagle_shard::user_data;
 use tracing::{Level, span::EnteredSpan};
-use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
+use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{
     Registry,
     filter::{LevelFilter, Targets},
@@ -42,18 +46,23 @@ use tracing_subscriber::{
     reload,
 };
 
+pub(crate) use self::queue::wait_until_written;
+use self::queue::{LineKind, LineQueue, lost_lines};
 use crate::{
     config::{Config, LogLevel},
     file_ops,
 };
 
-/// The maximum number of queued lines.
-const QUEUED_LINES_MAX: usize = 16_384;
+/// The target of audit lines.
+pub(crate) const AUDIT_TARGET: &str = "eagle_audit";
+/// The target of the lines that count lost ones.
+const LOSS_TARGET: &str = "eagle_log_loss";
 
 /// The logging state of this process.
 struct LoggerState {
-    level: reload::Handle<LevelFilter, Registry>,
-    dropped: ErrorCounter,
+    filter: reload::Handle<Targets, Registry>,
+    /// The lost lines of all kinds at the last [`report_losses`].
+    reported_losses: AtomicUsize,
     /// Keeps the writer thread running. Dropped at exit, which flushes the queue.
     guard: Mutex<Option<WorkerGuard>>,
     destination: LogDestination,
@@ -108,24 +117,16 @@ pub fn start(config: &Config) -> Result<(), LogError> {
             Box::new(LogFile::open(&path).map_err(|error| LogError::File(name.to_owned(), error))?)
         }
     };
-    let (queue, guard) = NonBlockingBuilder::default()
-        .buffered_lines_limit(QUEUED_LINES_MAX)
-        .lossy(true)
-        .thread_name("log")
-        .finish(sink);
-    let dropped = queue.error_counter();
-    let (filter, handle) = reload::Layer::new(level(config.loglevel));
+    let (queue, guard) = LineQueue::start(sink, config.log_json);
+    let (layer, filter) = reload::Layer::new(filter(config.loglevel));
     let lines =
         tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_writer(queue);
     let lines = if config.log_json { lines.json().boxed() } else { lines.boxed() };
-    // The backup's HTTP client would log responses, which can repeat credentials.
-    let targets = Targets::new().with_default(LevelFilter::TRACE).with_targets(
-        ["object_store", "reqwest", "hyper_util::client"].map(|name| (name, LevelFilter::OFF)),
-    );
-    let subscriber = tracing_subscriber::registry().with(filter).with(lines).with(targets);
+    let subscriber = tracing_subscriber::registry().with(layer).with(lines);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::AlreadyStarted)?;
     let (guard, logs_crashes) = (Mutex::new(Some(guard)), config.crash_log_enabled.into());
-    LOG.set(LoggerState { level: handle, dropped, guard, destination, logs_crashes })
+    user_data::set_hidden(config.hides_user_data);
+    LOG.set(LoggerState { filter, reported_losses: 0.into(), guard, destination, logs_crashes })
         .map_err(|_| LogError::AlreadyStarted)
 }
 
@@ -160,10 +161,12 @@ pub fn log_banner(config: &Config) {
 pub fn reconfigure(config: &Config) {
     let Some(log) = LOG.get() else { return };
     log.logs_crashes.store(config.crash_log_enabled, Ordering::Relaxed);
+    user_data::set_hidden(config.hides_user_data);
     // Setting the level visits every place that logs.
-    if log.level.clone_current() != Some(level(config.loglevel)) {
+    let wanted = filter(config.loglevel);
+    if log.filter.with_current(|current| *current != wanted).unwrap_or(false) {
         // Fails only if the subscriber is gone, and then nothing is logged at all.
-        let _ = log.level.modify(|filter| *filter = level(config.loglevel));
+        let _ = log.filter.reload(wanted);
     }
 }
 
@@ -177,14 +180,26 @@ pub(crate) fn logs_crashes() -> bool {
     LOG.get().is_none_or(|log| log.logs_crashes.load(Ordering::Relaxed))
 }
 
-/// Lines that were dropped because the log is slow.
+/// Lines that were lost because the log was slow, or could not be written.
 #[must_use]
 pub fn dropped_lines() -> usize {
-    LOG.get().map_or(0, |log| log.dropped.dropped_lines())
+    lost_lines(LineKind::Ordinary) + lost_lines(LineKind::Audit)
+}
+
+/// Logs how many lines were lost, if more were since the last call. If that line is lost too, the
+/// next call repeats it.
+pub fn report_losses() {
+    let Some(log) = LOG.get() else { return };
+    let all = dropped_lines() + lost_lines(LineKind::LossReport);
+    if log.reported_losses.swap(all, Ordering::Relaxed) != all {
+        let (lost_lines, lost_audit_lines) = (dropped_lines(), lost_lines(LineKind::Audit));
+        tracing::warn!(target: LOSS_TARGET, parent: None, lost_lines, lost_audit_lines, "audit");
+    }
 }
 
 /// Flushes the queue, for at most a second, before the process exits. Later lines are lost.
 pub fn flush_at_exit() {
+    report_losses();
     if let Some(log) = LOG.get() {
         drop(log.guard.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
@@ -251,14 +266,18 @@ impl Write for LogFile {
     }
 }
 
-fn level(level: LogLevel) -> LevelFilter {
-    match level {
+fn filter(level: LogLevel) -> Targets {
+    let level = match level {
         LogLevel::Debug => LevelFilter::TRACE,
         LogLevel::Verbose => LevelFilter::DEBUG,
         LogLevel::Notice => LevelFilter::INFO,
         LogLevel::Warning => LevelFilter::WARN,
         LogLevel::Nothing => LevelFilter::OFF,
-    }
+    };
+    // The backup's HTTP client would log responses, which can repeat credentials.
+    let never = ["object_store", "reqwest", "hyper_util::client"].map(|it| (it, LevelFilter::OFF));
+    let always = [AUDIT_TARGET, LOSS_TARGET].map(|it| (it, LevelFilter::INFO));
+    Targets::new().with_default(level).with_targets(never).with_targets(always)
 }
 
 /// A number and a noun with a regular plural: "1 shard", "2 shards".
@@ -273,38 +292,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_at_or_above_the_level_reach_the_file() {
-        // Lines below the level are dropped, the level can change at run time, and a connection's
-        // lines carry its span. Everything is flushed at the end. A second start is refused.
-        let path = std::env::temp_dir().join(format!("eagle-log-{}", std::process::id()));
-        let config = Config {
-            logfile: path.to_string_lossy().into_owned(),
-            log_json: true,
-            ..Config::default()
-        };
-        start(&config).unwrap();
-        tracing::debug!("one");
-        tracing::info!("two");
-        reconfigure(&Config { loglevel: LogLevel::Verbose, ..Config::default() });
-        {
-            let _connection_span = connection_span(7, "1.2.3.4:5");
-            tracing::debug!("three");
-        }
-        flush_at_exit();
-        let text = std::fs::read_to_string(&path).unwrap();
-        std::fs::remove_file(&path).unwrap();
-        let lines: Vec<serde_json::Value> =
-            text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        let messages: Vec<&str> =
-            lines.iter().filter_map(|line| line["fields"]["message"].as_str()).collect();
-        assert_eq!(messages, ["two", "three"]);
-        assert!(
-            lines[0].get("span").is_none()
-                && lines[1]["span"]["id"] == 7
-                && lines[1]["span"]["addr"] == "1.2.3.4:5"
-        );
-        assert_eq!(dropped_lines(), 0);
-        assert!(matches!(start(&config), Err(LogError::AlreadyStarted)));
+    fn a_relative_path_is_in_dir_and_a_bad_one_is_refused() {
+        // No test starts the log: it would hide user data from all others in this process.
         let bare = Config {
             logfile: "eagle.log".to_owned(),
             dir: "/tmp/".to_owned(),
