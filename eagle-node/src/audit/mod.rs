@@ -25,11 +25,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tracing::field::display;
-
 use self::rate_limit::{DenialKind, DenialLimiter};
 use crate::{
-    acl::Acl,
+    acl::{Acl, NODE_USER},
     log::AUDIT_TARGET,
     origin::{PeerAddr, format_address, remote_address},
 };
@@ -82,8 +80,8 @@ impl AuditActor {
     /// be a password.
     #[must_use]
     pub fn with_claimed_user(self, name: &[u8], acl: &Acl) -> Self {
-        let user = acl.user(name).map_or_else(|| NO_USER.to_owned(), |_| quote(name));
-        Self { user, ..self }
+        let is_known = acl.user(name).is_some() || name == NODE_USER;
+        Self { user: if is_known { quote(name) } else { NO_USER.to_owned() }, ..self }
     }
 
     /// Sets its client ID and its database.
@@ -254,9 +252,9 @@ fn write_line(actor: &AuditActor, action: &str, outcome: AuditOutcome<'_>) {
         addr = %actor.address,
         id = actor.client.map(|(id, _)| id),
         db = actor.client.map(|(_, db)| db),
-        via = actor.route.map(display),
+        via = actor.route.map(tracing::field::display),
         outcome = %outcome,
-        error = code.map(|code| display(quote(code))),
+        error = code.map(|code| tracing::field::display(quote(code))),
         action,
         "audit"
     );

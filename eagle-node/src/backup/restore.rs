@@ -24,6 +24,7 @@ use eagle_shard::{
     rdb::{AUX_SEARCH, format::AUX_DAMAGED, snapshot::RdbItem},
     search::IndexCatalog,
     slot::{SlotBits, SlotId},
+    user_data::UserData,
 };
 
 use super::{
@@ -224,7 +225,11 @@ fn write_aof(
 pub(crate) fn missing_key_warning(snapshot: StoredObject, item: &RdbItem) -> Option<String> {
     let RdbItem::Aux { name, text } = item else { return None };
     (name == AUX_DAMAGED).then(|| {
-        format!("{} lacks a key: on its server, {}", snapshot.name, String::from_utf8_lossy(text))
+        format!(
+            "{} lacks a key: on its server, {}",
+            snapshot.name,
+            UserData(String::from_utf8_lossy(text))
+        )
     })
 }
 

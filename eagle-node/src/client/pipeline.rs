@@ -27,6 +27,7 @@ use eagle_resp::{
     encode,
     value::{array_header, frame_len},
 };
+use eagle_shard::user_data::UserData;
 use socket2::Socket;
 
 use self::replay::ReplayState;
@@ -58,11 +59,8 @@ pub(crate) enum PipelineError {
     Write(io::Error),
     /// A command got an error reply. `command` is its name and first argument, or the key of a
     /// `RESTORE`.
-    #[error(
-        "{}{reply}",
-        .command.as_ref().map(|it| format!("'{}': ", it.escape_ascii())).unwrap_or_default()
-    )]
-    Rejected { command: Option<Vec<u8>>, reply: String },
+    #[error("{}{reply}", .command.as_ref().map(|it| format!("'{it}': ")).unwrap_or_default())]
+    Rejected { command: Option<String>, reply: String },
     #[error("database {0} does not exist here: start this node with more 'databases'")]
     MissingDatabase(u64),
     #[error("the node ends")]
@@ -363,8 +361,10 @@ impl CommandPipeline {
         let argv = self.find_request(number).map(|request| split_args(request)).unwrap_or_default();
         let command = match argv.as_slice() {
             // This is how the keys of a snapshot are loaded.
-            [b"RESTORE", key, ..] => Some(key.to_vec()),
-            [command, first, ..] => Some([command, &b" "[..], first].concat()),
+            [b"RESTORE", key, ..] => Some(UserData(key.escape_ascii()).to_string()),
+            [command, first, ..] => {
+                Some(format!("{} {}", command.escape_ascii(), UserData(first.escape_ascii())))
+            }
             _ => None,
         };
         PipelineError::Rejected { command, reply: replay::explain_error(&argv, line) }

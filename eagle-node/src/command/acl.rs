@@ -4,7 +4,7 @@
 //! adopts it, and the reply is sent when all have. The ACL file is read and written by a background
 //! job, as for `CONFIG REWRITE`. With `cluster-share-users`, a job makes each change for all nodes.
 
-use eagle_resp::{Args, Reply};
+use eagle_resp::Reply;
 use eagle_shard::{
     command::args::{self, is_keyword},
     error::Error,
@@ -287,7 +287,7 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
 
 /// Makes a change on all nodes of the cluster or group.
 pub(super) fn share(call: &NodeCall<'_>, change: SharedChange) -> StartOutcome {
-    StartOutcome::BackgroundJob(JobTask::Share(change, call.session.user.clone()), |_, _| {})
+    StartOutcome::BackgroundJob(JobTask::Share(change, call.session.user.clone()))
 }
 
 fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -323,22 +323,14 @@ fn load_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
         true => JobTask::Share(SharedChange::LoadUsers, call.session.user.clone()),
         false => JobTask::LoadUsers,
     };
-    Ok(StartOutcome::BackgroundJob(task, log_loaded))
-}
-
-fn log_loaded(config: &Config, _: Args<'_>) {
-    tracing::info!("a client reloaded the users from {}", config.aclfile);
+    Ok(StartOutcome::BackgroundJob(task))
 }
 
 fn save_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.config().aclfile.is_empty() {
         return Err(Error::Message(NO_FILE));
     }
-    Ok(StartOutcome::BackgroundJob(JobTask::SaveUsers, log_saved))
-}
-
-fn log_saved(config: &Config, _: Args<'_>) {
-    tracing::info!("a client saved the users to {}", config.aclfile);
+    Ok(StartOutcome::BackgroundJob(JobTask::SaveUsers))
 }
 
 fn log_begin(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {

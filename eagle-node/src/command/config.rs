@@ -1,8 +1,6 @@
 //! The CONFIG command: reads and changes the configuration at runtime, and resets the statistics.
 
-use std::cell::Cell;
-
-use eagle_resp::Args;
+use eagle_resp::Reply;
 use eagle_shard::{error::Error, shard::ShardStats};
 
 use crate::{
@@ -16,8 +14,8 @@ use crate::{
     core::{
         Core,
         call::{
-            CoreCall, NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core,
-            reply_help as write_help,
+            CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
+            reload_config_on_core, reply_help as write_help,
         },
         jobs::{ConfigSetArgs, JobTask, SharedChange},
         metrics::slowlog::is_secret_directive,
@@ -34,7 +32,10 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         NodeHandler::AllCores { begin: resetstat_begin, per_core: resetstat_each, merge: merge_ok },
     ),
     ("config|rewrite", REWRITE),
-    ("config|set", NodeHandler::AllCores { begin: set_begin, per_core: set_each, merge: merge_ok }),
+    (
+        "config|set",
+        NodeHandler::AllCores { begin: set_begin, per_core: set_each, merge: set_merge },
+    ),
 ];
 
 const HELP: &[&str] = &[
@@ -100,25 +101,15 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
             true => JobTask::Share(SharedChange::SetPassword(configure), call.session.user.clone()),
             false => JobTask::ConfigSet(configure),
         };
-        return Ok(StartOutcome::BackgroundJob(task, log_change));
+        return Ok(StartOutcome::BackgroundJob(task));
     }
     // Other clients may change the configuration concurrently, so the change is applied to the
     // latest version.
     let is_local = call.session.peer.is_local();
-    let differs = Cell::new(false);
-    let changed = core.shared().change_config(|current| {
-        current.with_changes(&pairs, is_local).inspect(|next| {
-            let mut rows = pairs.iter().filter_map(|(name, _)| table::find(name));
-            differs.set(rows.any(|row| row.get(current) != row.get(next)));
-        })
-    });
+    let changed = core.shared().change_config(|current| current.with_changes(&pairs, is_local));
     if let Err(error) = changed {
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
-    }
-    // Tools that manage a server repeat their settings periodically, which would fill the log.
-    if differs.get() {
-        log_change(core.config(), call.args);
     }
     Ok(StartOutcome::FanOut)
 }
@@ -127,6 +118,14 @@ fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.reload_config();
     log::reconfigure(core.config());
     CoreReport { core: core.id(), payload: ReportPayload::Done }
+}
+
+fn set_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+    let names: Vec<&[u8]> = call.args.iter().skip(2).step_by(2).collect();
+    for name in Config::inert_directives(&names) {
+        tracing::warn!("directive '{name}' is accepted but has no effect");
+    }
+    reply.ok();
 }
 
 fn resetstat_begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -156,25 +155,7 @@ pub(super) fn rewrite(core: &Core, include_defaults: bool) -> Result<StartOutcom
     if core.config().config_file.is_empty() {
         return Err(Error::Message("ERR The server is running without a config file"));
     }
-    Ok(StartOutcome::BackgroundJob(JobTask::RewriteConfigFile { include_defaults }, log_rewritten))
-}
-
-fn log_rewritten(config: &Config, _: Args<'_>) {
-    tracing::info!("a client saved the configuration to {}", config.config_file);
-    if let Some(dir) = config.launch.data_dir.as_ref().filter(|dir| **dir != config.dir) {
-        tracing::warn!("'dir' was saved as '{dir}', because CONFIG SET does not move the pools");
-    }
-}
-
-/// Logs the directives that a `CONFIG SET` changed.
-fn log_change(_: &Config, args: Args<'_>) {
-    let named: Vec<&[u8]> = args.iter().skip(2).step_by(2).collect();
-    let names: Vec<_> =
-        named.iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
-    tracing::info!("a client changed the configuration: {}", names.join(", "));
-    for name in Config::inert_directives(&named) {
-        tracing::warn!("directive '{name}' is accepted but has no effect");
-    }
+    Ok(StartOutcome::BackgroundJob(JobTask::RewriteConfigFile { include_defaults }))
 }
 
 #[cfg(test)]

@@ -12,13 +12,13 @@ use eagle_shard::{
 use super::channels::write_subscriber_pong;
 use crate::{
     acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason, login::LoginRecord},
+    audit::{self, AuditActor},
     config::Config,
     core::{
         Core,
         call::{NodeCall, NodeHandler},
         connection::replies::MuteMode,
     },
-    origin::PeerAddr,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -115,7 +115,8 @@ fn authenticate(
     let config = core.config().clone();
     let (limit, now_us) = (config.auth_failures_per_minute, call.now.mono_us);
     if core.shared().login_limiter.is_locked_out(&call.session.peer, user, limit, now_us) {
-        // These attempts are not logged individually, but the counter shows that they continue.
+        record_failed_login(call, user, &config, "LOCKED");
+        // These attempts are not in the ACL log, but the counter shows that they continue.
         core.stats_mut().acl_denials[DenialReason::Auth as usize] += 1;
         return Err(Error::Message(TOO_OFTEN));
     }
@@ -132,19 +133,9 @@ fn authenticate(
             Ok(())
         }
         _ => {
-            if core.shared().login_limiter.record_failure(
-                &call.session.peer,
-                [user, password],
-                limit,
-                now_us,
-            ) && let PeerAddr::Tcp { remote, .. } = call.session.peer
-            {
-                let ip = remote.ip().to_canonical();
-                tracing::warn!(
-                    "Too many failed authentications from {ip}: its logins as that user are \
-                     refused for a while"
-                );
-            }
+            let limiter = &core.shared().login_limiter;
+            limiter.record_failure(&call.session.peer, [user, password], limit, now_us);
+            record_failed_login(call, user, &config, "WRONGPASS");
             core.log_denial(
                 call.session,
                 call.spec,
@@ -155,6 +146,13 @@ fn authenticate(
             Err(Error::Message(WRONG_PASSWORD))
         }
     }
+}
+
+fn record_failed_login(call: &NodeCall<'_>, user: &[u8], config: &Config, code: &str) {
+    let session = &call.session;
+    let actor = AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
+    let action = call.spec.name.to_ascii_uppercase();
+    audit::record_failed_login(&actor.with_claimed_user(user, &config.acl), &action, code);
 }
 
 fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {

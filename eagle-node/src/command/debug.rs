@@ -19,6 +19,7 @@ use eagle_shard::{
 use self::populate::PopulateArgs;
 use super::config;
 use crate::{
+    audit::AuditOutcome,
     core::{
         Core,
         blocked::{
@@ -30,6 +31,7 @@ use crate::{
             reply_subcommand_arity_error,
         },
         connection::Session,
+        dispatch::audit_trail,
         moves,
         rpc::report::{CoreReport, ReportPayload},
         tiering::{self, DebugColdMode},
@@ -215,6 +217,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         Some(DebugTask::RewriteFile) => config::rewrite(core, true),
         Some(_) => Ok(StartOutcome::FanOut),
         None if call.args.len() <= 3 && is_keyword(&call.args[1], "PANIC") => {
+            audit_trail::record(call.session, call.spec, call.args, AuditOutcome::Started);
             panic!("DEBUG PANIC {}", call.args.iter().nth(2).unwrap_or_default().escape_ascii())
         }
         None => run_locally(core, call).map(|()| StartOutcome::Replied),
@@ -233,7 +236,6 @@ fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     match (args.len(), &args[1]) {
         (2, name) if is_keyword(name, "HELP") => write_help("DEBUG", HELP, &mut call.reply),
         (2, name) if is_keyword(name, "CHANGE-REPL-ID") => {
-            tracing::warn!("a client changed the replication ID");
             core.shared().replication_id.reset();
             call.reply.ok();
         }
@@ -322,7 +324,7 @@ fn inject_storage_fault(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), 
         _ => return Err(Error::Syntax),
     };
     tracing::warn!(
-        "a client injected the storage fault {fault:?} on {}",
+        "The storage fault {fault:?} is injected on {}",
         only_core.map_or("all cores".to_owned(), |core| format!("core {}", core.0))
     );
     core.shared().faults.set(fault, only_core);

@@ -8,7 +8,7 @@
 //!
 //! Replies and errors match those of Redis 7.2.
 
-use eagle_resp::{Args, Reply};
+use eagle_resp::Reply;
 use eagle_shard::{
     command::args::is_keyword,
     error::Error,
@@ -16,7 +16,6 @@ use eagle_shard::{
 };
 
 use crate::{
-    config::Config,
     core::{
         Core,
         call::{
@@ -154,17 +153,10 @@ fn restore(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
 fn begin_change(session: &Session, make_change: impl FnOnce() -> LibraryChange) -> StartOutcome {
     // `LockAllAndRestart` locks all keys and calls this again, with `keys_are_locked` true.
     if session.keys_are_locked() {
-        StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change()), log_changed)
+        StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change()))
     } else {
         StartOutcome::LockAllAndRestart
     }
-}
-
-fn log_changed(_: &Config, args: Args<'_>) {
-    tracing::debug!(
-        "the libraries of functions were changed by FUNCTION {}",
-        String::from_utf8_lossy(&args[1])
-    );
 }
 
 fn reload_libraries(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {

@@ -65,9 +65,7 @@ fn promote(core: &Core, args: Args<'_>) -> Result<StartOutcome, Error> {
         parse_psync_position(args)?;
         // As `REPLICAOF NO ONE`, and the job waits until that is in effect.
         let task = JobTask::ReplicaOf { primary: String::new(), is_deferred: false };
-        return Ok(StartOutcome::BackgroundJob(task, |_, _| {
-            tracing::info!("promoted to primary by FAILOVER");
-        }));
+        return Ok(StartOutcome::BackgroundJob(task));
     };
     Err(Error::Message(line))
 }

@@ -13,7 +13,6 @@ use eagle_shard::{
 };
 
 use crate::{
-    config::Config,
     core::{
         Core,
         call::{NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core},
@@ -55,7 +54,7 @@ fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     let (host, port) = (&call.args[1], &call.args[2]);
     if is_keyword(host, "NO") && is_keyword(port, "ONE") {
         let task = JobTask::ReplicaOf { primary: String::new(), is_deferred };
-        return Ok(StartOutcome::BackgroundJob(task, log_replicaof));
+        return Ok(StartOutcome::BackgroundJob(task));
     }
     let port =
         number::parse_i64(port).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
@@ -68,22 +67,7 @@ fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         call.reply.simple("OK Already connected to specified master");
         return Ok(StartOutcome::Replied);
     }
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::ReplicaOf { primary: primary_address, is_deferred },
-        log_replicaof,
-    ))
-}
-
-fn log_replicaof(_: &Config, args: Args<'_>) {
-    let [host, port] = [1, 2].map(|at| String::from_utf8_lossy(&args[at]).into_owned());
-    if host.eq_ignore_ascii_case("no") && port.eq_ignore_ascii_case("one") {
-        tracing::info!("a client stopped replication: this server is now a primary");
-    } else {
-        tracing::info!(
-            "a client made this server a replica of {host} {port}, whose data replaces \
-                        the data here"
-        );
-    }
+    Ok(StartOutcome::BackgroundJob(JobTask::ReplicaOf { primary: primary_address, is_deferred }))
 }
 
 fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -93,10 +77,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         if !is_active {
             return Err(Error::Message("ERR No failover in progress."));
         }
-        return Ok(StartOutcome::BackgroundJob(
-            JobTask::Failover { request: None, is_deferred },
-            |_, _| {},
-        ));
+        return Ok(StartOutcome::BackgroundJob(JobTask::Failover { request: None, is_deferred }));
     }
     let request = parse_failover(call.args)?;
     if core.config().cluster.is_failover_group() {
@@ -123,9 +104,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         Some(target) if target.state != "online" => "ERR FAILOVER target replica is not online.",
         _ => {
             let task = JobTask::Failover { request: Some(request), is_deferred };
-            return Ok(StartOutcome::BackgroundJob(task, |_, _| {
-                tracing::info!("a client started a FAILOVER");
-            }));
+            return Ok(StartOutcome::BackgroundJob(task));
         }
     };
     Err(Error::Message(line))
@@ -144,7 +123,7 @@ fn hand_over_group(
         return Err(Error::Message("ERR FAILOVER is not valid when server is a replica."));
     }
     let task = JobTask::Failover { request: Some(request), is_deferred: false };
-    Ok(StartOutcome::BackgroundJob(task, |_, _| tracing::info!("a client made a FAILOVER")))
+    Ok(StartOutcome::BackgroundJob(task))
 }
 
 /// The host and port of the primary that this node reports. Empty if it is the primary.
@@ -215,7 +194,7 @@ fn migrate(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
     }
     let args: OwnedArgs = call.args.iter().collect();
     let task = JobTask::Migrate { args, database: call.session.db, migrated: Default::default() };
-    Ok(StartOutcome::BackgroundJob(task, |_, _| {}))
+    Ok(StartOutcome::BackgroundJob(task))
 }
 
 #[cfg(test)]

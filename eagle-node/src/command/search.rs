@@ -22,7 +22,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    config::{Config, loadmodule},
+    config::loadmodule,
     core::{
         Core,
         call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
@@ -91,7 +91,7 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     // Uses the command's name from the table, even if it was renamed for clients.
     let name = std::iter::once(call.spec.name.as_bytes());
     let parts = name.chain(call.args.iter().skip(1)).collect();
-    Ok(StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(parts), log_changed))
+    Ok(StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(parts)))
 }
 
 /// The merge argument of an `FT.CONFIG SET` that has changed a directive.
@@ -101,7 +101,7 @@ const CHANGED_DIRECTIVE: i64 = 1;
 /// therefore changes the directive, which is neither stored nor replicated, as in Redis.
 fn begin_config_set(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let outcome = begin_change(core, call)?;
-    let StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(command), _) = &outcome else {
+    let StartOutcome::BackgroundJob(JobTask::ChangeIndexDefinitions(command)) = &outcome else {
         return Ok(outcome);
     };
     let is_overridden = |name: &str| core.config().search_settings.contains_key(name);
@@ -193,11 +193,6 @@ fn is_intended_index(core: &Core, args: Args<'_>) -> bool {
         let own = core.shard().catalog().selection_hash(&args[1]);
         own.is_some_and(|own| own.as_bytes() == intended)
     })
-}
-
-fn log_changed(_: &Config, args: Args<'_>) {
-    let name = String::from_utf8_lossy(args.get(0).unwrap_or_default());
-    tracing::debug!("the definitions of indexes were changed by {name}");
 }
 
 fn reload_definitions(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {

@@ -87,7 +87,6 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
     }
     // All acknowledged writes are in the log files, which are always synced on shutdown.
-    tracing::warn!("shutting down: a client sent SHUTDOWN");
     // The client gets an error if the shutdown is aborted.
     core.record_shutdown_requester(call.session, mode);
     core.begin_shutdown(mode);

@@ -2,13 +2,10 @@
 
 use eagle_shard::error::Error;
 
-use crate::{
-    core::{
-        Core,
-        call::{NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core, reply_help},
-        jobs::JobTask,
-    },
-    release::FeatureVersion,
+use crate::core::{
+    Core,
+    call::{NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core, reply_help},
+    jobs::JobTask,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -30,8 +27,5 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn finalize(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    Ok(StartOutcome::BackgroundJob(JobTask::FinalizeUpgrade, |_, _| {
-        let version = FeatureVersion::NEWEST;
-        tracing::info!("a client finalized the upgrade to feature version {version}");
-    }))
+    Ok(StartOutcome::BackgroundJob(JobTask::FinalizeUpgrade))
 }

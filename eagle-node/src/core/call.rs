@@ -9,7 +9,7 @@ use crate::{
     core::{
         blocked::timers::ReplyDelay,
         connection::Session,
-        jobs::{JobLogger, JobTask},
+        jobs::JobTask,
         rpc::report::{CoreReport, ReportPayload},
         transaction::{script_cache::ScriptSource, snapshot::AfterSnapshot},
     },
@@ -78,8 +78,8 @@ pub enum StartOutcome {
     LockKeysAndRestart,
     /// Likewise with all keys, so that no other transaction or script is in progress.
     LockAllAndRestart,
-    /// Runs and logs this background job. Then all cores report.
-    BackgroundJob(JobTask, JobLogger),
+    /// Runs this background job. Then all cores report.
+    BackgroundJob(JobTask),
     /// All shards take a snapshot.
     Snapshot(AfterSnapshot),
     /// The reply has already been written.

@@ -9,10 +9,11 @@
 //! command* is one that no shard executes, such as `INFO`. A *turn* is one iteration of the event
 //! loop, and *credit* limits the requests in flight to another core.
 
+pub(crate) mod audit_trail;
 pub(crate) mod checks;
 pub(crate) mod context;
 pub(crate) mod execute;
-mod flush_log;
+mod flush_event;
 mod import;
 mod incoming;
 pub(crate) mod internal;
@@ -411,7 +412,7 @@ impl Core {
             return self.refuse_arity(session, row);
         }
         if !session.is_authenticated() && !row.spec.flags.contains(CommandFlags::NO_AUTH) {
-            return self.refuse_command(session, row, b"NOAUTH Authentication required.");
+            return self.deny_command(session, (row, args), b"NOAUTH Authentication required.");
         }
         if session.access.needs_checks
             && let Some(flow) = self.check_access(session, row, &resolved, args, now)
@@ -509,13 +510,13 @@ impl Core {
             }
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
-            let is_flush = super::cluster::slot_migration::is_flush(row.spec);
-            if !(is_flush && flush_log::precedes_sync(&self.shared, session)) {
+            let is_flush = row.is_audited && super::cluster::slot_migration::is_flush(row.spec);
+            if !(is_flush && flush_event::precedes_sync(&self.shared, session)) {
                 self.metrics.stats.count_command(session, row, meta.scope.is_locked());
             }
             self.end_dispatch_timer(session, (row, args), timer, (flow, pending_before));
-            if is_flush {
-                flush_log::record(&self.shared, session, row.spec, args, now);
+            if row.is_audited {
+                audit_trail::record_started(&self.shared, session, row, args, now);
             }
         }
         flow

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  a command's `begin` ─▶ BackgroundJob ─▶ the core's actions ─▶ the process runs it
-//!  all cores report ◀─ the command logs it ◀─ a completion event ◀─┘
+//!  all cores report ◀──────────────────────── a completion event ◀─┘
 //! ```
 //!
 //! The waiting command is a *fan-out*: an entry in the core's table of commands that await a job or
@@ -13,19 +13,14 @@
 use std::sync::{Arc, OnceLock};
 
 use eagle_pmem::TransactionId;
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::OwnedArgs;
 use eagle_shard::{call::DbId, slot::SlotId};
 
 use crate::{
     acl::AclUser,
-    config::Config,
     core::{
-        Core,
-        connection::{Session, connection_span},
-        dispatch::context::DispatchFlow,
-        offload::OffloadJob,
-        rpc::merge::encode_error,
-        transaction::fan_out::FanOutKind,
+        Core, connection::Session, dispatch::context::DispatchFlow, offload::OffloadJob,
+        rpc::merge::encode_error, transaction::fan_out::FanOutKind,
     },
     engine::request::RequestContext,
     origin::TurnTime,
@@ -199,9 +194,6 @@ impl ConfigSetArgs {
     }
 }
 
-/// Logs the completion of the background job of a command with these arguments.
-pub type JobLogger = fn(&Config, Args<'_>);
-
 impl Core {
     /// Submits a background job for a session, which waits for it to finish.
     pub(crate) fn start_job(
@@ -209,11 +201,10 @@ impl Core {
         session: &mut Session,
         context: &RequestContext<'_>,
         task: JobTask,
-        log_job: JobLogger,
     ) -> DispatchFlow {
         let kind = match &task {
             JobTask::Migrate { migrated, .. } => FanOutKind::Migrate(Arc::clone(migrated)),
-            _ => FanOutKind::BackgroundJob(log_job),
+            _ => FanOutKind::BackgroundJob,
         };
         // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, kind, 1, true);
@@ -225,19 +216,17 @@ impl Core {
     /// the error.
     pub(crate) fn on_job_done(&mut self, index: u32, result: Result<i64, String>, now: TurnTime) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let log_job = match fan_out.kind {
-            FanOutKind::BackgroundJob(log_job) => log_job,
+        match fan_out.kind {
+            FanOutKind::BackgroundJob => {}
             FanOutKind::Search(_) => return self.on_node_responses(index, result, now),
             FanOutKind::Offload(_) => return self.on_offload_done(index, result, now),
             FanOutKind::Migrate(_) => return self.delete_migrated(index, result, now),
             _ => return self.on_flush_job_done(index, result, now),
-        };
+        }
         match result {
             Ok(merge_arg) => (fan_out.merge_arg, fan_out.kind) = (merge_arg, FanOutKind::Reports),
             Err(line) => return self.refuse_fan_out(index, encode_error(line)),
         }
-        let _connection = self.sessions.get(fan_out.conn).map(connection_span);
-        log_job(&self.config, fan_out.args.as_args());
         self.request_reports(index);
     }
 }

@@ -13,6 +13,7 @@ use eagle_shard::{
         snapshot::{AccessInfo, KeyContent, RdbItem, RdbKey, RdbParser},
     },
     search::IndexCatalog,
+    user_data::UserData,
 };
 
 use super::{
@@ -213,7 +214,7 @@ impl RdbItemSink for ItemLoader<'_> {
                 self.define_indexes(&commands)
             }
             RdbItem::Aux { name, text } if name == AUX_DAMAGED => {
-                let key = String::from_utf8_lossy(&text);
+                let key = UserData(String::from_utf8_lossy(&text));
                 tracing::error!("The snapshot lacks a key: on its server, {key}");
                 Ok(())
             }

@@ -3,9 +3,12 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use eagle_shard::rdb::{
-    DecodeError,
-    snapshot::{KeyContent, RdbItem, RdbKey},
+use eagle_shard::{
+    rdb::{
+        DecodeError,
+        snapshot::{KeyContent, RdbItem, RdbKey},
+    },
+    user_data::UserData,
 };
 
 use crate::{
@@ -34,7 +37,7 @@ pub(crate) fn refusals(item: &RdbItem) -> Vec<(String, String)> {
             vec![(name, refused.to_string())]
         }
         RdbItem::Aux { name, text } if name == b"keydb-subexpire-key" => {
-            let (name, member) = ("KeyDB's EXPIREMEMBER", text.escape_ascii());
+            let (name, member) = ("KeyDB's EXPIREMEMBER", UserData(text.escape_ascii()));
             vec![(name.to_owned(), format!("the expiry of member '{member}' ({name})"))]
         }
         _ => Vec::new(),
@@ -89,7 +92,7 @@ impl RefusedData {
     /// Logs what the load has left out.
     pub(crate) fn log_skipped(&self) {
         if let Some((count, key)) = &self.blessed {
-            let (keys, key) = (pluralize(*count, "blessed key"), key.escape_ascii());
+            let (keys, key) = (pluralize(*count, "blessed key"), UserData(key.escape_ascii()));
             tracing::warn!("The snapshot has {keys}, such as '{key}'. {BLESS_DROPPED}");
         }
         let totals = self.counts.iter().map(|(name, count)| format!("{count} of {name}"));
@@ -105,7 +108,11 @@ impl RefusedData {
 impl fmt::Display for RefusedData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some((_, key)) = self.blessed.as_ref().filter(|_| self.is_empty()) {
-            return write!(f, "cannot load key '{}': {BLESS_REFUSED}", key.escape_ascii());
+            return write!(
+                f,
+                "cannot load key '{}': {BLESS_REFUSED}",
+                UserData(key.escape_ascii())
+            );
         }
         let shown = &self.descriptions[..self.descriptions.len().min(SHOWN_MAX)];
         write!(f, "cannot load {}", shown.join("; "))?;

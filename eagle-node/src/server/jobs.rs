@@ -284,6 +284,12 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
                 config.replica.primary.clear();
             }
             let rewritten = rewrite::rewrite_file(&config, *include_defaults);
+            let moved = config.launch.data_dir.as_ref().filter(|dir| **dir != config.dir);
+            if let (Ok(()), Some(dir)) = (&rewritten, moved) {
+                tracing::warn!(
+                    "'dir' was saved as '{dir}', because CONFIG SET does not move the pools"
+                );
+            }
             rewritten.map(|()| record_rewritten_role(shared, &config.replica.primary)).map_err(
                 |reason| {
                     tracing::warn!("CONFIG REWRITE of {} failed: {reason}", config.config_file);

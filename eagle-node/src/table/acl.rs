@@ -4,7 +4,7 @@
 //! groups, and `word:type` gives a type. `secret_args` are redacted in logs.
 
 use eagle_shard::spec::{
-    CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits, SecretArgs,
+    AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits, SecretArgs,
 };
 
 /// Template of the subcommands that any client may use.
@@ -49,6 +49,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|deluser",
+        audit: AuditRule::ALL_ARGS,
         traits: CommandTraits::CHANGES_USERS,
         secret_args: SecretArgs::From(2),
         syntax: "username...",
@@ -61,6 +62,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|dryrun",
+        audit: AuditRule::Never,
         syntax: "username command [arg...]",
         arity: -4,
         since: "7.0.0",
@@ -78,6 +80,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|getuser",
+        audit: AuditRule::Never,
         secret_args: SecretArgs::From(2),
         syntax: "username",
         arity: 3,
@@ -100,6 +103,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|list",
+        audit: AuditRule::Never,
         arity: 2,
         since: "6.0.0",
         complexity: EACH_USER,
@@ -117,6 +121,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|log",
+        audit: AuditRule::ForKeywords(&["RESET"]),
         syntax: "[operation: count:integer | RESET]",
         arity: -2,
         since: "6.0.0",
@@ -139,6 +144,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|setuser",
+        audit: AuditRule::UserRules,
         traits: CommandTraits::CHANGES_USERS,
         secret_args: SecretArgs::From(2),
         syntax: "username [rule...]",
@@ -155,6 +161,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|users",
+        audit: AuditRule::Never,
         arity: 2,
         since: "6.0.0",
         complexity: EACH_USER,

@@ -4,7 +4,7 @@
 //! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{
-    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits,
+    AclCategories, AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits,
 };
 
 pub(crate) const CLIENT_FLAGS: CommandFlags =
@@ -111,6 +111,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "client|kill",
+        audit: AuditRule::ALL_ARGS,
         syntax: "{filter: old-format | {new-format: [ID@2.8.12 client-id:integer...] | [TYPE@2.8.12 \
                  {client-type: NORMAL | MASTER@3.2.0 | PRIMARY@8.0.0 | SLAVE | REPLICA@5.0.0 | \
                  PUBSUB}] | [USER username] | [ADDR addr] | [LADDR@6.2.0 laddr] | [SKIPME {skipme: \
@@ -134,6 +135,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "client|list",
+        audit: AuditRule::Never,
         syntax: "[TYPE@5.0.0 {client-type: NORMAL | MASTER | REPLICA | PUBSUB}] [ID@6.2.0 \
                  client-id:integer...] [USER@8.1.0 username] [ADDR@8.1.0 addr] [LADDR@8.1.0 \
                  laddr] [SKIPME@8.1.0 {skipme: YES | NO}] [MAXAGE@8.1.0 maxage:integer]",
@@ -157,6 +159,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "client|no-evict",
+        audit: AuditRule::Never,
         syntax: "{enabled: ON | OFF}",
         arity: 3,
         flags: ADMIN_FLAGS,
@@ -174,6 +177,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "client|pause",
+        audit: AuditRule::ALL_ARGS,
         syntax: "timeout:integer [mode@6.2.0: WRITE | ALL]",
         arity: -3,
         flags: ADMIN_FLAGS,
@@ -227,6 +231,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "client|unblock",
+        audit: AuditRule::ALL_ARGS,
         syntax: "client-id:integer [unblock-type: TIMEOUT | ERROR]",
         arity: -3,
         flags: ADMIN_FLAGS,

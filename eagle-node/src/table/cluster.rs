@@ -4,8 +4,8 @@
 //! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{
-    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, DeprecationInfo,
-    KeyFlags, KeySpec,
+    AclCategories, AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec,
+    DeprecationInfo, KeyFlags, KeySpec,
 };
 
 const CONNECTION_MODE: CommandSpec = CommandSpec {
@@ -32,12 +32,14 @@ const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 /// Template of the subcommands that change the cluster.
 const CHANGE: CommandSpec = CommandSpec {
+    audit: AuditRule::ALL_ARGS,
     flags: CommandFlags::ADMIN.union(CommandFlags::STALE).union(CommandFlags::NO_ASYNC_LOADING),
     ..QUERY
 };
 
 /// Template of the admin queries.
 const ADMIN_QUERY: CommandSpec = CommandSpec {
+    audit: AuditRule::Never,
     arity: 3,
     syntax: "node-id",
     flags: CommandFlags::ADMIN.union(CommandFlags::STALE),
@@ -185,6 +187,7 @@ const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cluster|getslotmigrations",
+        audit: AuditRule::Never,
         since: "9.0.0",
         complexity: "O(N) for N migrations",
         summary: "Lists this node's running and recent slot migrations.",
@@ -240,6 +243,7 @@ const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cluster|migration",
+        audit: AuditRule::ForKeywords(&["IMPORT", "CANCEL"]),
         syntax: "{subcommand: IMPORT {import: start-slot:integer end-slot:integer}... \
             | CANCEL {cancel: ID task-id | ALL} | STATUS {status: ID task-id | ALL}}",
         arity: -4,
@@ -345,6 +349,7 @@ const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "cluster|syncslots",
+        audit: AuditRule::ForKeywords(&["TAKE", "FEED"]),
         arity: -5,
         // Marked as `syscmd` in `COMMAND DOCS`.
         is_internal: true,

@@ -1,6 +1,8 @@
 //! Command metadata of CONFIG.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec, SecretArgs};
+use eagle_shard::spec::{
+    AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec, SecretArgs,
+};
 
 pub(crate) const CONFIG: CommandSpec = CommandSpec {
     flags: CommandFlags::ADMIN
@@ -33,6 +35,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
 pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "config|get",
+        audit: AuditRule::Never,
         syntax: "parameter...",
         arity: -3,
         since: "2.0.0",
@@ -67,6 +70,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "config|set",
+        audit: AuditRule::Settings,
         // The values of directives that hold passwords are redacted in logs.
         secret_args: SecretArgs::Settings,
         syntax: "{data: parameter value}...",

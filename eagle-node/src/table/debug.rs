@@ -1,9 +1,10 @@
 //! Command metadata of DEBUG.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandSpec};
+use eagle_shard::spec::{AuditRule, CommandFlags, CommandGroup, CommandSpec};
 
 pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "debug",
+    audit: AuditRule::FirstArgs(1),
     arity: -2,
     flags: CommandFlags::ADMIN
         .union(CommandFlags::NOSCRIPT)

@@ -3,7 +3,7 @@
 //! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` and `[name: ...]` are named
 //! groups, and `word:type` gives a type.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
+use eagle_shard::spec::{AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
 pub(crate) const HOTKEYS: CommandSpec = CommandSpec {
     arity: 2,
@@ -23,6 +23,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     subcommands: &[
         CommandSpec {
             name: "hotkeys|get",
+            audit: AuditRule::Never,
             complexity: "O(N) for N reported keys",
             summary: "Reports the costliest keys since HOTKEYS START.",
             ..HOTKEYS

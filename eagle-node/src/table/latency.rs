@@ -1,6 +1,6 @@
 //! Command metadata of LATENCY.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
+use eagle_shard::spec::{AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
 pub(crate) const LATENCY: CommandSpec = CommandSpec {
     arity: 2,
@@ -30,11 +30,13 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
 pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "latency|doctor",
+        audit: AuditRule::Never,
         summary: "Summarizes the recorded spikes, and suggests remedies.",
         ..LATENCY
     },
     CommandSpec {
         name: "latency|graph",
+        audit: AuditRule::Never,
         syntax: "event:string",
         arity: 3,
         summary: "Draws an event's spikes as a bar chart in text.",
@@ -49,6 +51,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "latency|histogram",
+        audit: AuditRule::Never,
         syntax: "[command:string...]",
         arity: -2,
         since: "7.0.0",
@@ -58,6 +61,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "latency|history",
+        audit: AuditRule::Never,
         syntax: "event:string",
         arity: 3,
         summary: "Lists the time and duration of an event's spikes.",
@@ -65,6 +69,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "latency|latest",
+        audit: AuditRule::Never,
         summary: "Shows each event's newest and longest spike.",
         ..LATENCY
     },

@@ -46,6 +46,8 @@ pub struct CommandRow {
     pub spec: &'static CommandSpec,
     /// Its index in the table, below [`row_count`].
     pub index: u16,
+    /// [`CommandSpec::is_audited`], in the form that costs other commands least.
+    pub is_audited: bool,
     /// A container's subcommands.
     pub subcommands: Vec<CommandRow>,
 }
@@ -120,7 +122,12 @@ impl CommandTable {
 
     fn new_row(&mut self, spec: &'static CommandSpec) -> CommandRow {
         self.count += 1;
-        CommandRow { spec, index: self.count - 1, subcommands: Vec::new() }
+        CommandRow {
+            spec,
+            index: self.count - 1,
+            is_audited: spec.is_audited(),
+            subcommands: Vec::new(),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Command metadata of MODULE.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
+use eagle_shard::spec::{AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
 pub(crate) const MODULE: CommandSpec = CommandSpec {
     arity: 2,
@@ -25,6 +25,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
         },
         CommandSpec {
             name: "module|list",
+            audit: AuditRule::Never,
             flags: CommandFlags::ADMIN.union(CommandFlags::NOSCRIPT),
             tips: &["nondeterministic_output_order"],
             complexity: "O(N) for N modules",

@@ -4,13 +4,14 @@
 //! gives a type, and `@` the version that added an argument.
 
 use eagle_shard::spec::{
-    AclCategories, CommandFlags, CommandGroup, CommandSpec, CommandTraits, DeprecationInfo,
-    KeyFlags, KeySpec, SecretArgs,
+    AclCategories, AuditRule, CommandFlags, CommandGroup, CommandSpec, CommandTraits,
+    DeprecationInfo, KeyFlags, KeySpec, SecretArgs,
 };
 
 use super::server::SERVER;
 
 const REPLICAOF: CommandSpec = CommandSpec {
+    audit: AuditRule::ALL_ARGS,
     cluster_check: Some(|_| Some("ERR REPLICAOF not allowed in cluster mode.")),
     syntax: "{args: {host-port: host port:integer} | {no-one: NO ONE}}",
     arity: 3,
@@ -35,6 +36,7 @@ const SYNC: CommandSpec = CommandSpec {
 pub(crate) const SPECS: &[CommandSpec] = &[
     CommandSpec {
         name: "failover",
+        audit: AuditRule::ALL_ARGS,
         cluster_check: Some(|_| Some("ERR FAILOVER not allowed in cluster mode.")),
         syntax: "[TO {target: host port:integer [FORCE]}] [ABORT] [TIMEOUT milliseconds:integer]",
         arity: -1,
@@ -79,6 +81,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "replconf",
+        audit: AuditRule::Never,
         arity: -1,
         flags: CommandFlags::ADMIN
             .union(CommandFlags::NOSCRIPT)

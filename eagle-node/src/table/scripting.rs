@@ -1,7 +1,8 @@
 //! Command metadata of scripts and functions: EVAL, SCRIPT, FCALL, FUNCTION, ...
 
 use eagle_shard::spec::{
-    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+    AclCategories, AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags,
+    KeySpec,
 };
 
 const SCRIPTING: CommandSpec = CommandSpec {
@@ -100,6 +101,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         subcommands: &[
             CommandSpec {
                 name: "function|delete",
+                audit: AuditRule::ALL_ARGS,
                 syntax: "library-name",
                 arity: 3,
                 complexity: "O(1)",
@@ -115,6 +117,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "function|flush",
+                audit: AuditRule::ALL_ARGS,
                 syntax: "[flush-type: ASYNC | SYNC]",
                 arity: -2,
                 complexity: "O(N) for N functions",
@@ -131,6 +134,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "function|kill",
+                audit: AuditRule::NO_ARGS,
                 arity: 2,
                 flags: CommandFlags::NOSCRIPT.union(CommandFlags::ALLOW_BUSY),
                 tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
@@ -149,6 +153,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "function|load",
+                audit: AuditRule::Library,
                 syntax: "[REPLACE] function-code",
                 arity: -3,
                 flags: CHANGE.flags.union(CommandFlags::DENYOOM),
@@ -158,6 +163,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "function|restore",
+                audit: AuditRule::NO_ARGS,
                 syntax: "serialized-value [policy: FLUSH | APPEND | REPLACE]",
                 arity: -3,
                 flags: CHANGE.flags.union(CommandFlags::DENYOOM),
@@ -200,6 +206,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "script|flush",
+                audit: AuditRule::ALL_ARGS,
                 syntax: "[flush-type@6.2.0: ASYNC | SYNC]",
                 arity: -2,
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
@@ -219,6 +226,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "script|kill",
+                audit: AuditRule::NO_ARGS,
                 arity: 2,
                 flags: CommandFlags::NOSCRIPT.union(CommandFlags::ALLOW_BUSY),
                 tips: &["request_policy:all_shards", "response_policy:one_succeeded"],

@@ -5,7 +5,7 @@
 //! that it creates or drops, or those named by its first argument or at the given positions.
 
 use eagle_shard::spec::{
-    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, IndexAccess,
+    AclCategories, AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec, IndexAccess,
 };
 
 const SEARCH: CommandSpec = CommandSpec {
@@ -63,6 +63,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "ft.dropindex",
+        audit: AuditRule::ALL_ARGS,
         syntax: "index [delete-docs: DD]",
         arity: -2,
         indexes: IndexAccess::Dropped,
@@ -136,6 +137,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         subcommands: &[
             CommandSpec {
                 name: "ft.config|get",
+                audit: AuditRule::Never,
                 syntax: "option",
                 arity: 3,
                 flags: CommandFlags::ADMIN,
@@ -145,6 +147,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "ft.config|set",
+                audit: AuditRule::ALL_ARGS,
                 syntax: "option value",
                 arity: 4,
                 flags: CHANGE.flags.union(CommandFlags::ADMIN),

@@ -3,7 +3,9 @@
 //! `syntax` is the argument grammar for `COMMAND DOCS`: `{name: ...}` is a named group, `:type`
 //! gives a type, and `@` the version that added an argument.
 
-use eagle_shard::spec::{AclCategories, CommandFlags, CommandGroup, CommandSpec, TimeClass};
+use eagle_shard::spec::{
+    AclCategories, AuditRule, CommandFlags, CommandGroup, CommandSpec, TimeClass,
+};
 
 pub(crate) const SERVER: CommandSpec =
     CommandSpec { group: CommandGroup::Server, complexity: "O(1)", ..CommandSpec::BLANK };
@@ -25,6 +27,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     LOLWUT,
     CommandSpec {
         name: "shutdown",
+        audit: AuditRule::Shutdown,
         syntax: "[abort-selector: {save-selector-block: [save-selector: NOSAVE | SAVE] [NOW@7.0.0] \
                  [FORCE@7.0.0]} | ABORT@7.0.0]",
         arity: -1,

@@ -1,6 +1,6 @@
 //! Command metadata of SLOWLOG and COMMANDLOG.
 
-use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
+use eagle_shard::spec::{AuditRule, CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
 pub(crate) const SLOWLOG: CommandSpec = CommandSpec {
     flags: CommandFlags::ADMIN.union(CommandFlags::LOADING).union(CommandFlags::STALE),
@@ -25,6 +25,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         subcommands: &[
             CommandSpec {
                 name: "commandlog|get",
+                audit: AuditRule::Never,
                 syntax: "count:integer {type: SLOW | LARGE-REQUEST | LARGE-REPLY}",
                 arity: 4,
                 tips: &["request_policy:all_nodes", "nondeterministic_output"],
@@ -41,6 +42,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "commandlog|len",
+                audit: AuditRule::Never,
                 syntax: LOG_TYPE,
                 arity: 3,
                 tips: &[
@@ -73,6 +75,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         subcommands: &[
             CommandSpec {
                 name: "slowlog|get",
+                audit: AuditRule::Never,
                 syntax: "[count:integer]",
                 arity: -2,
                 tips: &["request_policy:all_nodes", "nondeterministic_output"],
@@ -91,6 +94,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
             },
             CommandSpec {
                 name: "slowlog|len",
+                audit: AuditRule::Never,
                 arity: 2,
                 tips: &[
                     "request_policy:all_nodes",

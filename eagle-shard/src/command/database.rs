@@ -13,8 +13,8 @@ use crate::{
     persistence::replica_mark::plan_swap_record,
     shard::Shard,
     spec::{
-        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        DatabaseAccess, ReplyMerge, TimeClass, WorkBound,
+        AclCategories, AuditRule, CommandFlags, CommandGroup, CommandRoute, CommandRunner,
+        CommandSpec, DatabaseAccess, ReplyMerge, TimeClass, WorkBound,
     },
 };
 
@@ -37,6 +37,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "flushdb",
+        audit: AuditRule::ALL_ARGS,
         work: WorkBound::Arguments,
         syntax: "[flush-type: ASYNC@4.0.0 | SYNC@6.2.0]",
         arity: -1,
@@ -54,6 +55,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "flushall",
+        audit: AuditRule::ALL_ARGS,
         work: WorkBound::Arguments,
         databases: DatabaseAccess::All,
         syntax: "[flush-type: ASYNC@4.0.0 | SYNC@6.2.0]",
@@ -72,6 +74,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "swapdb",
+        audit: AuditRule::ALL_ARGS,
         work: WorkBound::Arguments,
         databases: DatabaseAccess::Named(&[1, 2]),
         cluster_check: Some(|_| Some("ERR SWAPDB is not allowed in cluster mode")),

@@ -438,7 +438,7 @@ impl FrozenShard {
     fn write_damaged<W: Write>(&self, key: DamagedKey, file: &mut RdbWriter<W>) -> io::Result<()> {
         if key.name.as_ref().is_none_or(|name| !self.shard.is_foreign_key(name)) {
             let Some(first) = &self.first_omitted else { return Err(io::Error::other(key)) };
-            file.put_key_aux(key.db, AUX_DAMAGED, key.to_string().as_bytes());
+            file.put_key_aux(key.db, AUX_DAMAGED, key.full_description().as_bytes());
             file.put_key_aux(key.db, AUX_MISSING, &key.encode());
             first.get_or_init(|| key);
         }

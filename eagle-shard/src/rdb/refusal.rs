@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::value::document::read::JsonError;
+use crate::{user_data::UserData, value::document::read::JsonError};
 
 /// The reason for which a decoder refuses a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,6 +59,12 @@ pub struct RefusedKey {
 
 impl fmt::Display for RefusedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "key '{}' ({}): {}", self.key.escape_ascii(), self.type_name, self.reason)
+        write!(
+            f,
+            "key '{}' ({}): {}",
+            UserData(self.key.escape_ascii()),
+            self.type_name,
+            self.reason
+        )
     }
 }

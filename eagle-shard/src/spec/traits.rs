@@ -88,6 +88,17 @@ pub enum AuditRule {
     Shutdown,
 }
 
+impl super::CommandSpec {
+    /// Whether the audit trail may record it.
+    #[must_use]
+    pub fn is_audited(&self) -> bool {
+        match self.audit {
+            AuditRule::IfAdmin => self.flags.contains(super::CommandFlags::ADMIN),
+            rule => rule != AuditRule::Never,
+        }
+    }
+}
+
 impl AuditRule {
     /// With no arguments.
     pub const NO_ARGS: Self = Self::FirstArgs(0);

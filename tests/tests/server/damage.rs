@@ -118,7 +118,8 @@ fn a_damaged_key_is_named_and_its_bytes_reach_nobody() {
         assert!(call(address, "SET account 1 EX never").starts_with("ERR"));
         for key in ["account", "customer"] {
             await_info(&server, &format!(":db=0,key=\"{key}\""));
-            assert!(server.wait_for_log(&format!("the key \"{key}\" in database 0 is damaged")));
+            assert!(server.wait_for_log("the key (redacted) in database 0 is damaged"));
+            assert!(!server.log().contains(key), "{}", server.log());
         }
         let scan = "local at, names = 0, {} repeat local page = redis.call('SCAN', at) at = page[1] \
                     for _, name in ipairs(page[2]) do names[#names + 1] = name end until at == '0' \

@@ -108,8 +108,10 @@ fn log_lines_identify_clients_and_hold_no_secrets() {
         with_message("executed").all(is_ours)
             && with_message("Accepted").filter(|line| is_ours(line)).count() == 1
     );
-    assert!(with_message("a client changed the configuration: loglevel").count() == 2);
-    assert!(with_message("a client changed the configuration: loglevel").all(is_ours));
+    let changes = with_message("audit").map(|line| &line["fields"]).filter(|fields| {
+        fields["action"].as_str().is_some_and(|it| it.starts_with("CONFIG SET loglevel "))
+    });
+    assert_eq!(changes.filter(|it| it["id"] == id && it["addr"] == address).count(), 2);
     assert!(!before.contains("hush") && !after.contains("hush"), "{before}{after}");
     assert!(after.contains("EagleDB has stopped"), "the last message is written: {after}");
 }

@@ -4,6 +4,7 @@
 //! They share one binary, because linking one per file took longer than running them.
 
 mod admin;
+mod audit;
 mod backup;
 mod bad_blocks;
 mod blocking;

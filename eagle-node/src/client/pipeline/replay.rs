@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::{
     command::args::is_keyword, persistence::replica_mark::SET_REPLICA_MARK, rdb, types::TYPES,
+    user_data::UserData,
 };
 
 use super::{
@@ -219,11 +220,35 @@ impl CommandPipeline {
 
 /// The error reply to a request, with its cause and remedy where the reply lacks them.
 pub(super) fn explain_error(argv: &[&[u8]], line: &str) -> String {
+    let line = hide_arguments(argv, line);
     match *argv {
         [name, ..] if is_keyword(name, "BLESS") => BLESS_REFUSED.to_owned(),
         [name, key, _, payload, ..] if is_restore(name) => rdb::payload_refusal(key, payload)
-            .map_or_else(|| line.to_owned(), |refused| format!("{line}: {refused}")),
-        _ => line.to_owned(),
+            .map_or_else(|| line.clone(), |refused| format!("{line}: {refused}")),
+        _ => line,
+    }
+}
+
+/// Treats an error as user data from the first of its words that repeats an argument.
+fn hide_arguments(argv: &[&[u8]], line: &str) -> String {
+    /// An error may truncate a long argument.
+    const COMPARED_BYTES_MAX: usize = 32;
+    let is_in_word = |at: usize| line.as_bytes().get(at).is_some_and(u8::is_ascii_alphanumeric);
+    let repeats = |at: usize, arg: &[u8]| {
+        let start = &arg[..arg.len().min(COMPARED_BYTES_MAX)];
+        !arg.is_empty()
+            && line.as_bytes()[at..].starts_with(start)
+            && (start.len() < arg.len() || !is_in_word(at + arg.len()))
+    };
+    // An argument that is not plain text has changed on its way into the line.
+    let is_altered = |arg: &&[u8]| !arg.iter().all(|byte| (b' '..=b'~').contains(byte));
+    let first_quote = line.find(" '").filter(|_| argv.iter().any(is_altered)).map(|at| at + 1);
+    let mut starts = line.char_indices().skip(1).map(|(at, _)| at).filter(|at| !is_in_word(at - 1));
+    let is_data =
+        |at: &usize| Some(*at) == first_quote || argv.iter().skip(1).any(|arg| repeats(*at, arg));
+    match starts.find(is_data) {
+        Some(at) => format!("{}{}", &line[..at], UserData(&line[at..])),
+        None => line.to_owned(),
     }
 }
 

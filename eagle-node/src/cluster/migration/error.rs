@@ -5,6 +5,7 @@
 use std::{io, sync::Arc};
 
 use eagle_resp::RespValue;
+use eagle_shard::user_data::UserData;
 
 use crate::{
     client::{
@@ -76,7 +77,7 @@ pub(crate) enum MigrationError {
     /// A command got this error reply, because this node lacks a password or a permission.
     #[error("{0}")]
     AccessDenied(String),
-    #[error("{0:?}")]
+    #[error("{}", UserData(format!("{:?}", .0)))]
     UnexpectedReply(RespValue),
     /// The connections of earlier, failed `MIGRATE` commands were not *fenced*: the target was not
     /// told to reject them.

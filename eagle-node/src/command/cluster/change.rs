@@ -16,7 +16,6 @@ use super::{
     unknown_node,
 };
 use crate::{
-    config::Config,
     core::{
         Core,
         call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok},
@@ -56,15 +55,9 @@ fn refresh_topology(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn log_change(_: &Config, args: Args<'_>) {
-    let shown_args: Vec<_> = args.iter().skip(1).take(4).map(String::from_utf8_lossy).collect();
-    let more = if args.len() > 5 { " ..." } else { "" };
-    tracing::info!("a client has changed the cluster: {}{more}", shown_args.join(" "));
-}
-
 /// Proposes a change to the control plane.
 fn propose(entry: TopologyEntry) -> StartOutcome {
-    StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Propose(entry)]), log_change)
+    StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Propose(entry)]))
 }
 
 /// Replies with the given error line.
@@ -128,10 +121,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         let slots = slots.into_iter().collect();
         ClusterChange::Propose(TopologyEntry::SlotAssign { slots, from, to: Some(view.me) })
     };
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::Cluster(owners.into_iter().map(assign).collect()),
-        log_change,
-    ))
+    Ok(StartOutcome::BackgroundJob(JobTask::Cluster(owners.into_iter().map(assign).collect())))
 }
 
 fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -174,10 +164,11 @@ fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     let entry = TopologyEntry::SlotAssign { slots, from: Some(view.me), to: None };
     let cluster_change = Box::new(ClusterChange::Propose(entry));
     let error_line = "ERR DB must be empty to perform CLUSTER FLUSHSLOTS.".to_owned();
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
-        log_change,
-    ))
+    Ok(StartOutcome::BackgroundJob(JobTask::ClusterIfEmpty {
+        slot: None,
+        error: error_line,
+        cluster_change,
+    }))
 }
 
 fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -223,10 +214,11 @@ fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
         let line = format!("ERR Invalid node address specified: {host}:{}", text(3));
         return Ok(reject(call, &line));
     };
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::Cluster(vec![ClusterChange::Meet { host, port, bus_port }]),
-        log_change,
-    ))
+    Ok(StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Meet {
+        host,
+        port,
+        bus_port,
+    }])))
 }
 
 fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -241,15 +233,16 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     let group = view.topology.group_of(view.me);
     if group.map_or(!core.config().replica.primary.is_empty(), |group| group.primary != view.me) {
         // The primary has the keys. This replica deletes its copy after it has left.
-        return Ok(StartOutcome::BackgroundJob(JobTask::Cluster(vec![cluster_change]), log_change));
+        return Ok(StartOutcome::BackgroundJob(JobTask::Cluster(vec![cluster_change])));
     }
     let error_line =
         "ERR CLUSTER RESET can't be called with master nodes containing keys".to_owned();
     let cluster_change = Box::new(cluster_change);
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
-        log_change,
-    ))
+    Ok(StartOutcome::BackgroundJob(JobTask::ClusterIfEmpty {
+        slot: None,
+        error: error_line,
+        cluster_change,
+    }))
 }
 
 fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -373,7 +366,7 @@ fn assign_slot(
         error: error_line,
         cluster_change: Box::new(ClusterChange::Propose(entry)),
     };
-    StartOutcome::BackgroundJob(task, log_change)
+    StartOutcome::BackgroundJob(task)
 }
 
 /// A primary must be empty. A replica may switch to another primary, whose data then replaces its
@@ -405,10 +398,11 @@ fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     }
     let (error_line, cluster_change) =
         (NOT_EMPTY.to_owned(), Box::new(ClusterChange::Propose(entry)));
-    Ok(StartOutcome::BackgroundJob(
-        JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
-        log_change,
-    ))
+    Ok(StartOutcome::BackgroundJob(JobTask::ClusterIfEmpty {
+        slot: None,
+        error: error_line,
+        cluster_change,
+    }))
 }
 
 /// Promotes this replica. By default the current primary hands over; `FORCE` does not involve it.
@@ -432,10 +426,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         return Err(Error::Message("ERR You should send CLUSTER FAILOVER to a replica"));
     };
     if mode.is_none() {
-        return Ok(StartOutcome::BackgroundJob(
-            JobTask::Cluster(vec![ClusterChange::Handover]),
-            log_change,
-        ));
+        return Ok(StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Handover])));
     }
     // The old primary may still hold its lease (its time-limited right to serve).
     Ok(propose(TopologyEntry::ElectPrimary {

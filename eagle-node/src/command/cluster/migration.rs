@@ -9,8 +9,7 @@
 //! ```
 //!
 //! The *topology* is the cluster state that Raft replicates. `key_migrations` are those of `CLUSTER
-//! SETSLOT`. A `BackgroundJob` runs its task off the core, and logs it with the given function.
-//! Then each core runs `per_core`.
+//! SETSLOT`. A `BackgroundJob` runs its task off the core. Then each core runs `per_core`.
 
 use std::sync::Arc;
 
@@ -19,7 +18,6 @@ use eagle_shard::{call::DbId, command::args::is_keyword, error::Error, slot::Slo
 
 use super::{error::SlotRequestError, node, parse_slot, require_cluster_view, unknown_node};
 use crate::{
-    config::Config,
     core::{
         Core,
         blocked::timers::ReplyDelay,
@@ -52,14 +50,9 @@ fn refresh_topology(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn log_change(_: &Config, args: Args<'_>) {
-    let shown_args: Vec<_> = args.iter().skip(1).take(6).map(String::from_utf8_lossy).collect();
-    tracing::info!("a client changed slot migrations: {}", shown_args.join(" "));
-}
-
 fn propose(entries: Vec<TopologyEntry>) -> StartOutcome {
     let changes = entries.into_iter().map(ClusterChange::Propose).collect();
-    StartOutcome::BackgroundJob(JobTask::Cluster(changes), log_change)
+    StartOutcome::BackgroundJob(JobTask::Cluster(changes))
 }
 
 fn reject(call: &mut NodeCall<'_>, line: &str) -> Result<StartOutcome, Error> {
@@ -426,10 +419,10 @@ fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
         |incoming: &&Arc<IncomingMigration>| incoming.id == id && incoming.attempt == attempt;
     match arg {
         arg if is_keyword(arg, "TAKE") => {
-            Ok(StartOutcome::BackgroundJob(JobTask::ImportSlots { id, attempt }, |_, _| {}))
+            Ok(StartOutcome::BackgroundJob(JobTask::ImportSlots { id, attempt }))
         }
         arg if is_keyword(arg, "HAVE") => {
-            Ok(StartOutcome::BackgroundJob(JobTask::AwaitSlotMigration(id), |_, _| {}))
+            Ok(StartOutcome::BackgroundJob(JobTask::AwaitSlotMigration(id)))
         }
         arg if is_keyword(arg, "FEED") => {
             let incoming =

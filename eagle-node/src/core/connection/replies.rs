@@ -24,6 +24,7 @@
 //! Invariants: `slots` is empty, or its first is waiting. `parked` is empty when `slots` is.
 //! Otherwise it has at most twice the bytes of the parked replies, plus a small constant.
 
+mod audited;
 mod parts;
 mod pieces;
 
@@ -34,6 +35,7 @@ use eagle_resp::ReplyReferences;
 pub use self::pieces::{PieceWriter, WriteProgress};
 use self::{parts::OpenReply, pieces::QueuedPieces};
 use crate::{
+    audit::PendingAudit,
     core::metrics::{errors::ReplyOrigin, stats::CoreStats},
     engine::durability::commit_gate::{DurablePosition, DurableWatermarks},
 };
@@ -120,6 +122,8 @@ pub struct ReplyQueue {
     pub(crate) origin: ReplyOrigin,
     /// The errors that are not counted yet.
     errors: Vec<(ReplyOrigin, Vec<u8>)>,
+    /// The audited commands whose replies are pending, with their sequence numbers.
+    audits: Vec<(u32, PendingAudit)>,
 }
 
 impl ReplyQueue {
@@ -180,11 +184,6 @@ impl ReplyQueue {
         self.gates.is_empty() && self.withheld_from().is_none()
     }
 
-    /// Whether any reply was an error since [`Self::count_errors`].
-    pub(crate) fn has_uncounted_error(&self) -> bool {
-        !self.errors.is_empty()
-    }
-
     /// Counts the errors among the replies since the last call.
     #[inline]
     pub(crate) fn count_errors(&mut self, stats: &mut CoreStats) {
@@ -238,8 +237,9 @@ impl ReplyQueue {
     /// Reserves a slot that belongs to no request, and takes no reply.
     pub(crate) fn reserve_empty_slot(&mut self) -> u32 {
         let mute = std::mem::replace(&mut self.mute, MuteMode::All);
+        let origin = std::mem::take(&mut self.origin);
         let request = self.reserve_slot();
-        self.mute = mute;
+        (self.mute, self.origin) = (mute, origin);
         request
     }
 
@@ -353,6 +353,9 @@ impl ReplyQueue {
         self.pending_writes -= usize::from(writes);
         self.pending_count -= 1;
         self.has_error[0] |= record_error(&mut self.errors, origin, reply);
+        if !self.audits.is_empty() {
+            self.finish_audit(request, reply);
+        }
         let reply = if is_muted { &[][..] } else { reply };
         if index > 0 {
             let start = self.parked.len();

@@ -11,12 +11,16 @@ use eagle_shard::{
 
 use crate::{
     acl::{AclDenial, log::DenialReason},
+    audit::AuditOutcome,
     core::{
         Core,
         call::NodeHandler,
         cluster::failover_group,
         connection::Session,
-        dispatch::context::{DecodedRequest, DispatchFlow},
+        dispatch::{
+            audit_trail,
+            context::{DecodedRequest, DispatchFlow},
+        },
         metrics::errors::{EXEC_ABORTED, ReplyOrigin},
         rpc::merge::encode_error,
         tiering::plan,
@@ -191,7 +195,19 @@ impl Core {
             session.replies.origin = ReplyOrigin::Started(row);
         }
         let line = self.denial_error(session, row, args, denied, now);
-        self.refuse_command(session, row, &line)
+        self.deny_command(session, (row, args), &line)
+    }
+
+    /// Refuses a command for lack of a login or a permission.
+    #[cold]
+    pub(super) fn deny_command(
+        &mut self,
+        session: &mut Session,
+        (row, args): (&CommandRow, Args<'_>),
+        line: &[u8],
+    ) -> DispatchFlow {
+        audit_trail::record(session, row.spec, args, AuditOutcome::Denied(line));
+        self.refuse_command(session, row, line)
     }
 
     /// Replies with an error. A refused `EXEC` also ends its transaction, as in Redis.

@@ -105,9 +105,7 @@ impl Core {
             StartOutcome::LockAllAndRestart => {
                 self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
             }
-            StartOutcome::BackgroundJob(task, log_job) => {
-                self.start_job(session, context, task, log_job)
-            }
+            StartOutcome::BackgroundJob(task) => self.start_job(session, context, task),
             StartOutcome::Snapshot(after) => self.begin_snapshot(session, context, after),
         }
     }

@@ -193,7 +193,7 @@ impl Core {
 
     /// Runs a job that drops index definitions, for the node itself. Then all cores load them.
     pub(crate) fn start_drop_job(&mut self, args: &[&[u8]], task: JobTask) {
-        let kind = FanOutKind::BackgroundJob(|_, _| {});
+        let kind = FanOutKind::BackgroundJob;
         let fan_out = self.ongoing.fan_outs.add_internal("ft.dropindex", args, kind);
         self.ongoing.jobs.push(BackgroundJob { fan_out, task });
     }

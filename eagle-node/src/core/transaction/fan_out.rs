@@ -32,7 +32,7 @@ use crate::{
         call::{MergeCall, NodeHandler},
         connection::{Session, StopReason},
         dispatch::context::DispatchFlow,
-        jobs::{JobLogger, MigratedKeys},
+        jobs::MigratedKeys,
         moves::pins,
         offload::OffloadState,
         order,
@@ -67,8 +67,8 @@ pub(crate) enum FanOutKind {
     Scan { is_nested: bool },
     /// Each core reports, and the node command merges the reports.
     Reports,
-    /// The process runs a background job. Then this function logs it, and all cores report.
-    BackgroundJob(JobLogger),
+    /// The process runs a background job. Then all cores report.
+    BackgroundJob,
     /// The process sends keys to another server. Then their shards delete them.
     Migrate(MigratedKeys),
     /// The client may block until its keys have data ([`crate::core::blocked::serving`]).

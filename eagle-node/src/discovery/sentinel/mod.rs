@@ -123,6 +123,7 @@ impl SentinelConnection {
                 NextStep::Close => return Ok(false),
                 NextStep::FailOver => {
                     let result = fail_over(context).await;
+                    self.session.audit_failover(result.as_ref().err().map(String::as_bytes));
                     let mut reply = Reply::new(&mut self.output, self.session.protocol);
                     match result {
                         Ok(()) => reply.ok(),

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     acl::{AclUser, DEFAULT_USER, login::LoginRecord},
+    audit::{self, AuditActor, AuditOutcome},
     config::Config,
     core::connection::cross_protocol::is_http,
     discovery::{DiscoveryContext, accepted::AcceptedClient, group::GroupSnapshot},
@@ -131,6 +132,16 @@ impl SentinelSession {
         let reply = Reply::new(out, self.protocol);
         let mut call = SentinelCall { args, reply, config: &config, context };
         self.dispatch(&mut call).unwrap_or_else(|ErrorLine(line)| {
+            if is_keyword(&args[0], "SENTINEL")
+                && args.get(1).is_some_and(|it| is_keyword(it, "FAILOVER"))
+            {
+                // A client without a login can also get errors about its syntax.
+                self.audit_failover(Some(if self.user.is_some() {
+                    &line
+                } else {
+                    NO_AUTH.as_bytes()
+                }));
+            }
             call.reply.error_bytes(&line);
             NextStep::Continue
         })
@@ -165,6 +176,19 @@ impl SentinelSession {
         config: &'a Config,
     ) -> GroupDescription<'a> {
         GroupDescription { group, config, local_ip: self.local_ip, uses_tls: self.uses_tls }
+    }
+
+    fn audit_actor(&self) -> AuditActor {
+        let actor = AuditActor::of_peer(&self.peer).via("sentinel-port");
+        match &self.user {
+            Some(user) => actor.with_user(user.name()),
+            None => actor,
+        }
+    }
+
+    /// Records a `SENTINEL FAILOVER` with this error, or with none.
+    pub(super) fn audit_failover(&self, error: Option<&[u8]>) {
+        audit::record(&self.audit_actor(), "SENTINEL FAILOVER", AuditOutcome::from_error(error));
     }
 
     /// Loads the user's current permissions. Returns false if it has lost its user.
@@ -282,7 +306,10 @@ impl SentinelSession {
         let node = &call.context.node;
         let (limiter, now_us) = (&node.shared.login_limiter, node.clock.mono_us());
         let limit = call.config.auth_failures_per_minute;
+        let actor = self.audit_actor().with_claimed_user(name, &call.config.acl);
+        let action = audit::quote(&call.args[0].to_ascii_uppercase());
         if limiter.is_locked_out(&self.peer, name, limit, now_us) {
+            audit::record_failed_login(&actor, &action, "LOCKED");
             return Err(
                 "ERR too many failed authentications from this address, try again later".into()
             );
@@ -294,13 +321,8 @@ impl SentinelSession {
             self.login = LoginRecord::new(password, now_us);
             return Ok(());
         }
-        if limiter.record_failure(&self.peer, [name, password], limit, now_us) {
-            tracing::warn!(
-                "Too many failed authentications from {} on sentinel-port: its logins as that user \
-                 are refused for a while",
-                origin::remote_address(&self.peer)
-            );
-        }
+        limiter.record_failure(&self.peer, [name, password], limit, now_us);
+        audit::record_failed_login(&actor, &action, "WRONGPASS");
         Err("WRONGPASS invalid username-password pair or user is disabled.".into())
     }
 

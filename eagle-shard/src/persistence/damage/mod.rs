@@ -38,6 +38,7 @@ use crate::{
     keyspace::{Database, offset_of, prefetch::PrefetchIter},
     shard::Shard,
     tiering::walker::Availability,
+    user_data::UserData,
     value::{ValueType, elements::shared::is_primary, is_collection_head},
 };
 
@@ -66,19 +67,26 @@ impl DamagedKey {
         let escaped = self.name.as_ref()?.escape_ascii().to_string();
         Some(format!("\"{}\"", escaped.replace(',', "\\x2c").replace('=', "\\x3d")))
     }
+
+    /// Like its `Display`, but always with its name.
+    #[must_use]
+    pub fn full_description(&self) -> String {
+        self.describe(self.quoted_name())
+    }
+
+    fn describe(&self, name: Option<String>) -> String {
+        let key = name.map_or("a key of unknown name".to_owned(), |name| format!("the key {name}"));
+        let place = match self.record {
+            Some(record) => format!("at byte {:#x} of its pool", record.byte_offset()),
+            None => "on the server from which the data has come".to_owned(),
+        };
+        format!("{key} in database {} is damaged {place}", self.db.0)
+    }
 }
 
 impl fmt::Display for DamagedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.quoted_name() {
-            Some(name) => write!(f, "the key {name}")?,
-            None => f.write_str("a key of unknown name")?,
-        }
-        write!(f, " in database {} is damaged", self.db.0)?;
-        match self.record {
-            Some(record) => write!(f, " at byte {:#x} of its pool", record.byte_offset()),
-            None => f.write_str(" on the server from which the data has come"),
-        }
+        f.write_str(&self.describe(self.quoted_name().map(|name| UserData(name).to_string())))
     }
 }
 

@@ -37,7 +37,7 @@ use super::{
     stream,
 };
 pub use crate::memory::access_time::AccessInfo;
-use crate::{call::UnixMs, value::DOCUMENT};
+use crate::{call::UnixMs, user_data::UserData, value::DOCUMENT};
 
 /// Maximum size of a value that is returned as a payload.
 const SMALL_VALUE_BYTES: usize = 256 << 10;
@@ -73,7 +73,7 @@ pub enum RdbErrorKind {
     #[error("it is damaged")]
     Malformed,
     /// It has a value of this unknown type under this key, which cannot be skipped.
-    #[error("key '{}' has a value of the unknown type {}", .1.escape_ascii(), .0)]
+    #[error("key '{}' has a value of the unknown type {}", UserData(.1.escape_ascii()), .0)]
     UnknownType(u8, Vec<u8>),
     /// It has this refused value, whose end is unknown.
     #[error("cannot load or skip {0}")]
@@ -92,7 +92,7 @@ pub enum RdbErrorKind {
 fn describe_position(last_key: &[u8]) -> String {
     match last_key {
         [] => "before its first key".to_owned(),
-        key => format!("after key '{}'", key.escape_ascii()),
+        key => format!("after key '{}'", UserData(key.escape_ascii())),
     }
 }
 

@@ -77,8 +77,8 @@ fn the_backup_its_age_and_its_failure_are_shown() {
 }
 
 #[test]
-fn each_flush_is_logged_once_with_its_client() {
-    // Alone, in a transaction and in a script. Commands that flush nothing are not logged.
+fn each_flush_is_listed_once_with_its_client() {
+    // Alone, in a transaction and in a script. Commands that flush nothing are not listed.
     for shards in ["1", "3"] {
         let (server, admin) = node(&["--shards", shards]);
         let mut client = RawClient::connect(server.address());
@@ -91,7 +91,6 @@ fn each_flush_is_logged_once_with_its_client() {
         let expected = ["FLUSHALL by", "FLUSHDB of database 2 by", "FLUSHALL by a script of"]
             .map(|start| format!("{start} client id={id} addr={address} name=cron"));
         assert_eq!(events(admin, "flush"), expected);
-        assert!(expected.iter().all(|line| server.wait_for_log(&format!("{line} user=default"))));
     }
 }
 
@@ -105,6 +104,7 @@ fn failovers_and_restarts_stay_listed() {
     assert!(events(admin, "flush").is_empty());
     RawClient::connect(primary.address()).call(&["FLUSHALL"]);
     wait_until("it repeats the flush", || events(admin, "flush") == ["FLUSHALL by replication"]);
+    assert!(server.wait_for_log("via=node outcome=ok action=\"FLUSHALL"), "{}", server.log());
     client.call(&["REPLICAOF", "NO", "ONE"]);
     wait_until("it is promoted", || text(&client.call(&["FLUSHALL"])) == "OK");
     client.run_pipeline(["FLUSHALL"; 20]);

@@ -34,7 +34,7 @@ fn a_damaged_key_keeps_no_other_out_of_the_backup() {
         ["sound", "later"].map(|key| call(restored.address(), &format!("GET {key}"))),
         ["1", "2"]
     );
-    assert!(restored.wait_for_log("The snapshot lacks a key"));
+    assert!(restored.wait_for_log("The snapshot lacks a key: on its server, (redacted)"));
     run(address, "DEL {list}renamed");
     wait_until("a whole snapshot", || backup_info(address, "last_error").is_empty());
 }

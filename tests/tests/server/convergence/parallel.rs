@@ -84,7 +84,7 @@ fn an_error_within_a_large_batch_names_its_command_and_leads_to_a_full_sync() {
     wait_until(&replica, "it syncs again", || info(&primary, "sync_full") == "2");
     catch_up(&primary, &replica);
     assert_eq!(compare(&primary, &replica), Ok(()));
-    assert!(replica.log().contains("'rpush diverged': WRONGTYPE"), "{}", replica.log());
+    assert!(replica.log().contains("'rpush (redacted)': WRONGTYPE"), "{}", replica.log());
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn sets_with_expiring_members_are_named_or_skipped() {
     let lines = [restore_line("old", &items[0], 17), b"SET last v".to_vec()];
     for options in [&[][..], &SKIP] {
         let (replica, _primary) = follow(dump.clone(), &lines, options);
-        assert!(replica.wait_for_log("key 'old' (set): members"), "{}", replica.log());
+        assert!(replica.wait_for_log("key '(redacted)' (set): members"), "{}", replica.log());
         if options == SKIP {
             await_key(&replica, "last");
             assert_eq!(call(&replica, "EXISTS old"), "0");
@@ -173,7 +173,7 @@ fn a_blessed_key_is_loaded_unless_it_could_be_evicted() {
             await_key(&server, "last");
             assert_eq!(call(&server, "DBSIZE"), "4");
             assert_eq!(call(&server, "PEXPIRETIME vip"), (1_u64 << 44).to_string());
-            assert!(server.wait_for_log("1 blessed key, such as 'vip'"));
+            assert!(server.wait_for_log("1 blessed key, such as '(redacted)'"));
             assert!(server.wait_for_log("Commands that bless keys are left out"));
         }
     }

@@ -39,6 +39,9 @@ fn every_node_leads_to_the_primary_until_it_changes() {
             let own = client.stream().local_addr().expect("an address");
             let addresses = format!(" addr={own} laddr={} ", node.primary_port);
             assert!(call(&mut client, "CLIENT INFO").contains(&addresses));
+            assert_eq!(call(&mut client, "CONFIG RESETSTAT"), "OK");
+            let audited = format!("audit user=default addr={own} ");
+            assert!(group.nodes[primary].process.wait_for_log(&audited));
             assert_eq!(call(&mut client, "SELECT 3"), "OK");
             assert_eq!(call(&mut client, "INCR count"), (3 * round + index + 1).to_string());
             assert_eq!(flatten(&client.command(&[b"SET", b"large", &value])), "OK");

@@ -163,6 +163,16 @@ fn clients_log_in_as_the_users_of_the_node() {
     assert!(call(&mut anonymous, "AUTH app word").contains("too many failed"));
     assert!(call(&mut admin, "AUTH app word").contains("too many failed"));
 
+    for (client, rest) in [
+        (&app, "NOPERM action=\"SENTINEL FAILOVER\""),
+        (&anonymous, "WRONGPASS action=\"AUTH\""),
+        (&anonymous, "LOCKED action=\"AUTH\""),
+    ] {
+        let address = client.stream().local_addr().expect("an address");
+        let line = format!("user=app addr={address} via=sentinel-port outcome=denied error={rest}");
+        assert!(node.process.wait_for_log(&line), "{line}");
+    }
+
     assert_eq!(call(&mut admin, "ACL DELUSER app"), "1");
     app.send(&[b"PING"]);
     assert!(app.reply().is_err(), "the connection of a deleted user closes");

@@ -99,7 +99,7 @@ fn a_rule_of_each_encoding_version_keeps_its_open_bucket() {
 
 #[test]
 fn each_refused_key_is_named_with_its_reason() {
-    // By `snapshot verify`, by a replica, and by `skip-unknown`.
+    // By `snapshot verify`, and by `skip-unknown` if the log may have names. By default it has none.
     let dump = snapshot(&[
         ("alien", module_value(0, "1")),
         ("newer", module_value(SERIES + 99, "1")),
@@ -116,13 +116,21 @@ fn each_refused_key_is_named_with_its_reason() {
     let path = file.path().to_str().expect("text");
     let (code, listed) = run_eagledb(&["snapshot", "verify", path]);
     assert_eq!((code, listed.lines().count()), (0, 4), "{listed}");
-    let skipping = start(&["--load-snapshot", path, "--skip-unknown", "yes"]);
+    let skipping = start(&[
+        "--load-snapshot",
+        path,
+        "--skip-unknown",
+        "yes",
+        "--hide-user-data-from-log",
+        "no",
+    ]);
     for reason in reasons {
         assert!(listed.contains(reason) && skipping.wait_for_log(reason), "{reason}: {listed}");
     }
     assert_eq!(call(skipping.address(), "TDIGEST.MAX fine"), "4.5");
     let (replica, _primary) = follow::<&str>(dump, &[], &[]);
-    assert!(replica.wait_for_log(reasons[0]), "{}", replica.log());
+    assert!(replica.wait_for_log(&reasons[0].replace("alien", "(redacted)")), "{}", replica.log());
+    assert!(!replica.log().contains("broken"), "{}", replica.log());
 }
 
 #[test]

@@ -9,6 +9,7 @@ use eagle_shard::{
 };
 
 use crate::{
+    audit::AuditOutcome,
     core::{
         Core,
         blocked::pause_state::may_replicate,
@@ -17,7 +18,10 @@ use crate::{
             redirect::{self, SlotRedirect},
         },
         connection::Session,
-        dispatch::context::{DecodedRequest, DispatchFlow},
+        dispatch::{
+            audit_trail,
+            context::{DecodedRequest, DispatchFlow},
+        },
         metrics::{errors::ReplyOrigin, timing::CommandCost},
         rpc::merge::encode_error,
         transaction::{
@@ -60,7 +64,11 @@ impl Core {
                 match self.check_call(session, row.spec, args.as_args()) {
                     Ok(true) => return self.begin_call(session, resolved, args, now),
                     Ok(false) => return None,
-                    Err(line) => (ReplyOrigin::Unchecked(row), line),
+                    Err(line) => {
+                        let outcome = AuditOutcome::Denied(line.as_bytes());
+                        audit_trail::record(session, row.spec, args.as_args(), outcome);
+                        (ReplyOrigin::Unchecked(row), line)
+                    }
                 }
             }
             _ => (ReplyOrigin::Unknown(None), "ERR Unknown Redis command called from script"),

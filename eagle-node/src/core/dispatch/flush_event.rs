@@ -1,4 +1,4 @@
-//! Logs each `FLUSHALL` and `FLUSHDB` with its client, and adds it to the recent events.
+//! Adds each `FLUSHALL` and `FLUSHDB` to the recent events of the status page, with its client.
 //!
 //! That happens when the command has passed its checks and starts, because only then is its session
 //! at hand on every path.
@@ -33,11 +33,7 @@ pub(super) fn record(
     args: Args<'_>,
     now: TurnTime,
 ) {
-    // An append-only file repeats old flushes.
-    if shared.loading.is_loading()
-        || precedes_sync(shared, session)
-        || session.replies.has_uncounted_error()
-    {
+    if session.replies.uncounted_error().is_some() {
         return;
     }
     let command = match spec.databases {
@@ -50,19 +46,14 @@ pub(super) fn record(
     if args.len() > 2 || !args.get(1).is_none_or(is_option) {
         return;
     }
-    let (text, user) = if session.is_internal() {
-        (format!("{command} by replication"), String::new())
+    let text = if session.is_internal() {
+        format!("{command} by replication")
     } else {
         let name = &session.identity.name;
         let name = name[..name.len().min(NAME_BYTES_MAX)].escape_ascii();
         let script = if session.script.is_some() { "a script of " } else { "" };
         let (id, address) = (session.id, remote_address(&session.peer));
-        (
-            format!("{command} by {script}client id={id} addr={address} name={name}"),
-            format!(" user={}", session.user.name().escape_ascii()),
-        )
+        format!("{command} by {script}client id={id} addr={address} name={name}")
     };
-    tracing::warn!("{text}{user}");
-    // The admin port has no password, so it shows no user names.
     shared.status.events.record(EventKind::Flush, now.unix.0, &text);
 }
