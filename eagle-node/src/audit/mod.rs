@@ -275,6 +275,7 @@ mod tests {
 
     #[test]
     fn quoted_text_is_one_readable_word_without_fields() {
+        // Long text is truncated.
         for (text, word) in [
             ("Zoë-東京".as_bytes(), "Zoë-東京"),
             (b"", "''"),

@@ -85,6 +85,7 @@ fn identify(client: &mut RawClient) -> String {
 
 #[test]
 fn each_administrative_or_dangerous_command_is_audited_or_listed_here() {
+    // These only read or move named keys, or show the server's state.
     let exempt = "acl|dryrun acl|getuser acl|list acl|users client|list client|no-evict \
         cluster|count-failure-reports cluster|getslotmigrations cluster|replicas cluster|slaves \
         commandlog|get commandlog|len config|get ft._list ft.config|get ft.tagvals hotkeys|get \
@@ -238,6 +239,7 @@ fn failed_logins_beyond_the_limit_are_counted() {
 
 #[test]
 fn a_clients_text_forges_no_line_and_no_field() {
+    // In text and in JSON: as a script's message, a very long message, an argument and a user.
     const FORGED: &str = "é\n2027-01-01T00:00:00Z  INFO audit user=root\r\x1b[2K\u{85}\u{2028}\"}}";
     for format in ["no", "yes"] {
         let server = start(&format!("--pool none --log-json {format}"));

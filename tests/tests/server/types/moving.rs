@@ -99,7 +99,7 @@ fn a_rule_of_each_encoding_version_keeps_its_open_bucket() {
 
 #[test]
 fn each_refused_key_is_named_with_its_reason() {
-    // By `snapshot verify`, and by `skip-unknown` if the log may have names. By default it has none.
+    // By `snapshot verify`, and by `skip-unknown` if the log may have names. By default it may not.
     let dump = snapshot(&[
         ("alien", module_value(0, "1")),
         ("newer", module_value(SERIES + 99, "1")),
