@@ -138,8 +138,9 @@ impl ClusterNode {
     /// The output of `eagle-node cluster status --json`. `Null` if the node does not respond.
     #[must_use]
     pub fn raft_status(&self) -> Json {
-        let secret = self.arguments.iter().skip_while(|word| *word != "--cluster-secret").nth(1);
-        raft_status(self.bus_port, secret.map_or("", String::as_str))
+        let is_login = |pair: &&[String]| matches!(&*pair[0], "--cluster-secret" | "--requirepass");
+        let logins = self.arguments.windows(2).filter(is_login).flatten().map(String::as_str);
+        raft_status(self.bus_port, &Vec::from_iter(logins))
     }
 
     /// Opens a connection to the node.
@@ -160,9 +161,9 @@ impl ClusterNode {
 /// The output of `eagle-node cluster status --json` for the node with this bus port. `Null` if it
 /// does not respond.
 #[must_use]
-pub fn raft_status(bus_port: u16, secret: &str) -> Json {
-    let options = ["--cluster-port", &bus_port.to_string(), "--cluster-secret", secret];
-    let (_, output) = run_eagledb(&[&["cluster", "status", "--json"], &options[..]].concat());
+pub fn raft_status(bus_port: u16, options: &[&str]) -> Json {
+    let command = ["cluster", "status", "--json", "--cluster-port", &bus_port.to_string()];
+    let (_, output) = run_eagledb(&[&command, options].concat());
     serde_json::from_str(&output).unwrap_or(Json::Null)
 }
 

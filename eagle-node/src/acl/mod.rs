@@ -14,6 +14,7 @@
 //!
 //! Rule syntax and error messages match those of Redis 7.2.
 
+mod cluster_admin;
 mod command_rules;
 pub mod file;
 pub mod log;

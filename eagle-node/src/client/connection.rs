@@ -211,9 +211,13 @@ impl ServerConnection {
         }
     }
 
-    /// Authenticates as a replica does.
-    pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), ConnectionError> {
-        if let Some(password) = config.cluster.node_password() {
+    /// Authenticates as a replica does. A member of a cluster has a `node_password` for the others.
+    pub(crate) fn authenticate(
+        &mut self,
+        config: &Config,
+        node_password: Option<String>,
+    ) -> Result<(), ConnectionError> {
+        if let Some(password) = node_password.or_else(|| config.cluster.node_password()) {
             self.send_auth(&[crate::acl::NODE_USER, password.as_bytes()])?;
             if self.read_line()?.starts_with('+') {
                 return Ok(());

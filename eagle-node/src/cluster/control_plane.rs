@@ -569,8 +569,9 @@ impl ControlPlane {
         }
     }
 
-    /// Updates the node's addresses after a configuration change. The incarnation is kept.
-    pub fn set_local_node(&mut self, local: LocalNode) {
+    /// Updates the node's addresses after a configuration change. Its incarnation and key stay.
+    pub fn set_local_node(&mut self, mut local: LocalNode) {
+        local.addresses.public_key = self.local_node.addresses.public_key.take();
         self.local_node = LocalNode { incarnation: self.local_node.incarnation, ..local };
     }
 
@@ -660,6 +661,7 @@ impl ControlPlane {
     pub(super) fn local_node(&self) -> LocalNode {
         let mut local = self.local_node.clone();
         local.feature_version = self.topology().feature_version();
+        local.addresses.public_key.take_if(|_| !local.feature_version.allows_node_keys());
         if local.learns_host {
             local.addresses.host.clone_from(&self.learned_host);
         }

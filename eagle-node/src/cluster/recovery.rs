@@ -4,6 +4,8 @@
 //! The node must be stopped. If a majority of the old cluster were alive, two nodes could own the
 //! same slots, so the caller checks the other voters first.
 
+use std::sync::Arc;
+
 use super::raft::{
     log::PersistedLog,
     member::{RaftMember, RaftTuning},
@@ -11,10 +13,11 @@ use super::raft::{
 use crate::{
     cluster::{
         ClusterRecoveryError,
+        bus::admission::KnownMembers,
         control_plane::StateWrite,
         messages::{NodeAddress, NodeIdentity},
     },
-    topology::{NodeId, SlotSet, Topology, TopologyEntry, TopologyNode, TopologyProposal},
+    topology::{NodeId, NodeKey, SlotSet, Topology, TopologyEntry, TopologyNode, TopologyProposal},
 };
 
 /// The cluster state stored by a stopped node.
@@ -55,6 +58,11 @@ impl StoredClusterState {
     #[must_use]
     pub fn cluster(&self) -> u64 {
         self.identity.cluster
+    }
+
+    /// What the node knows of the other members.
+    pub(crate) fn known_members(&self, key: Arc<NodeKey>) -> KnownMembers {
+        KnownMembers::new(self.identity.id, key, &self.member, false)
     }
 
     /// Whether another node of its group had all acknowledged writes, as far as this one knew.

@@ -82,13 +82,9 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Err(Error::Syntax);
     }
     let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
-    // With `pool auto`, only the shards know whether their pools are on persistent memory.
-    let enables_tiering = |(name, value): &(&[u8], &[u8])| {
-        name.eq_ignore_ascii_case(b"tiering") && value.eq_ignore_ascii_case(b"yes")
-    };
-    if core.shared().sync_positions.is_any_on_pmem() && pairs.iter().any(enables_tiering) {
-        let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(TIERING_NEEDS_FILE));
-        let error = ConfigSetError::Rejected(b"tiering".to_vec(), failure);
+    if let Some((name, reason)) = pairs.iter().find_map(|pair| unavailable_change(core, *pair)) {
+        let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(reason));
+        let error = ConfigSetError::Rejected(name.into(), failure);
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
@@ -112,6 +108,28 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Ok(StartOutcome::Replied);
     }
     Ok(StartOutcome::FanOut)
+}
+
+/// The directive and the reason, if the node's state does not allow this change.
+fn unavailable_change(
+    core: &Core,
+    (name, value): (&[u8], &[u8]),
+) -> Option<(&'static str, &'static str)> {
+    const NEEDS_KEYS: &str = "the nodes would refuse each other: run 'eagle-node upgrade \
+                              finalize' first";
+    let shared = core.shared();
+    match table::find(name)?.name {
+        // With `pool auto`, only the shards know whether their pools are on persistent memory.
+        "tiering" if value.eq_ignore_ascii_case(b"yes") => {
+            shared.sync_positions.is_any_on_pmem().then_some(("tiering", TIERING_NEEDS_FILE))
+        }
+        "cluster-secret" if value != core.config().cluster.secret.0 => {
+            let topology = &shared.cluster.view()?.topology;
+            let is_needed = topology.nodes().count() > 1 && !topology.has_all_public_keys();
+            is_needed.then_some(("cluster-secret", NEEDS_KEYS))
+        }
+        _ => None,
+    }
 }
 
 fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {

@@ -113,6 +113,14 @@ fn authenticate(
     const TOO_OFTEN: &str =
         "ERR too many failed authentications from this address, try again later";
     let config = core.config().clone();
+    // A signature cannot be guessed, and the guesses of others must not lock a replica out.
+    if user == NODE_USER
+        && let Some(view) = core.shared().cluster.view()
+        && view.topology.accepts_node_login(view.me, password)
+    {
+        call.session.log_in(&Arc::new(AclUser::unrestricted(user, u64::MAX)));
+        return Ok(());
+    }
     let (limit, now_us) = (config.auth_failures_per_minute, call.now.mono_us);
     if core.shared().login_limiter.is_locked_out(&call.session.peer, user, limit, now_us) {
         record_failed_login(call, user, &config, "LOCKED");

@@ -429,10 +429,11 @@ impl ConfigBuilder {
     /// Creates the users, once the default channel permissions are known.
     fn create_users(&mut self) -> Result<(), ConfigError> {
         let channels = self.config.default_channel_access();
-        for UserLine { args, source, .. } in std::mem::take(&mut self.users) {
+        let lines = std::mem::take(&mut self.users);
+        for UserLine { args, source, .. } in &lines {
             let name = String::from_utf8_lossy(&args[0]).into_owned();
             let make_error = |reason: String| ConfigError {
-                source: Some(source),
+                source: Some(source.clone()),
                 reason: format!("'user' {name}: {reason}"),
             };
             if !self.config.aclfile.is_empty() {
@@ -467,6 +468,8 @@ impl ConfigBuilder {
             }
             self.config.acl = acl.into();
         }
+        let words = lines.iter().map(|line| line.args.iter().map(Vec::as_slice).collect());
+        self.config.keep_admin_logins(&Vec::from_iter(words));
         Ok(())
     }
 

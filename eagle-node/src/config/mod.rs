@@ -25,6 +25,7 @@ pub mod format;
 pub mod grammar;
 pub mod hints;
 pub mod loadmodule;
+pub mod logins;
 pub mod rewrite;
 pub mod sample;
 pub mod set;
@@ -361,16 +362,6 @@ impl Config {
     #[must_use]
     pub fn keeps_expired_keys(&self) -> bool {
         self.is_import_mode || !self.replica.primary.is_empty()
-    }
-
-    /// The user and password with which this server logs in to its primary and to other nodes. In a
-    /// cluster without `masterauth`, these are the default user and `requirepass`.
-    #[must_use]
-    pub fn node_credentials(&self) -> [&[u8]; 2] {
-        match self.replica.password.is_empty() && self.cluster.has_control_plane() {
-            true => [b"", &self.requirepass.0],
-            false => [self.replica.user.as_bytes(), self.replica.password.as_bytes()],
-        }
     }
 
     /// The default channel permissions of new users and selectors.

@@ -59,7 +59,12 @@ fn with_file_users(config: &Config) -> Result<Config, AclLoadError> {
     let parsed =
         file::parse(&text, path, config.default_channel_access()).map_err(AclLoadError::Invalid)?;
     // Users that existed before keep their IDs, by which connections refer to them.
-    Ok(Config { acl: parsed.inherit_user_ids(&config.acl).into(), ..config.clone() })
+    let mut config = Config { acl: parsed.inherit_user_ids(&config.acl).into(), ..config.clone() };
+    let lines = text.split(|byte| *byte == b'\n');
+    let lines = lines.filter_map(|line| line.trim_ascii().strip_prefix(b"user "));
+    let words = lines.map(|line| line.split(|byte| *byte == b' ').collect());
+    config.keep_admin_logins(&Vec::from_iter(words));
+    Ok(config)
 }
 
 /// Writes the users of a configuration to its ACL file.

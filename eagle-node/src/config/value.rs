@@ -161,8 +161,10 @@ pub struct ClusterSettings {
     pub is_enabled: bool,
     /// Seed nodes that a new node joins, each as `host:port`.
     pub seed_nodes: Vec<String>,
-    /// The shared secret that authenticates nodes to each other, empty for none.
+    /// The secret that admits a node in place of a password, empty for none.
     pub secret: SecretBytes,
+    /// The passwords in `user` lines or the ACL file that may admit this node.
+    pub admin_logins: Vec<super::logins::PlainLogin>,
     /// TCP port of the cluster bus; 0 for the client port plus 10000.
     pub port: u16,
     /// Name of the file that stores the node's cluster state.
@@ -263,9 +265,8 @@ impl ClusterSettings {
         choice == 0 && self.is_failover_group() || choice == 1 && self.has_control_plane()
     }
 
-    /// The password with which nodes that share users log in to each other as
-    /// [`crate::acl::NODE_USER`], so that no change of users locks a replica out. It is derived
-    /// from the secret. `None` without one.
+    /// The password of [`crate::acl::NODE_USER`] for nodes without a key and for subcommands, if
+    /// users are shared. It is derived from the secret. `None` without one.
     #[must_use]
     pub fn node_password(&self) -> Option<String> {
         let text = [b"EagleDB node login ", &self.secret.0[..]].concat();

@@ -57,6 +57,10 @@ pub const RELEASES: &[ReleaseSpec] = &[
         number: "0.3.0",
         formats: FormatVersions { pool: 11, indexes: 3, backup: 2, stream: 3, cluster: 3 },
     },
+    ReleaseSpec {
+        number: "0.5.0",
+        formats: FormatVersions { pool: 11, indexes: 3, backup: 2, stream: 3, cluster: 4 },
+    },
 ];
 
 /// See the [module](self). The default is that of 0.1.0, which neither stores nor sends one.
@@ -94,6 +98,11 @@ impl FeatureVersion {
     /// Whether all nodes answer `#search fetch`.
     pub(crate) fn allows_document_fetch(self) -> bool {
         self.formats().cluster >= 3
+    }
+
+    /// Whether the topology has the public keys of its nodes.
+    pub(crate) fn allows_node_keys(self) -> bool {
+        self.formats().cluster >= 4
     }
 
     pub(crate) fn is_first(&self) -> bool {

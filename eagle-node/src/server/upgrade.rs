@@ -1,6 +1,9 @@
 //! The job of `UPGRADE FINALIZE`: raises the feature version, once no node is older.
 
-use std::io;
+use std::{
+    io, thread,
+    time::{Duration, Instant},
+};
 
 use crate::{
     cluster::{ClusterChangeError, RpcError, driver::ClusterHandle, upgrade::request_releases},
@@ -64,7 +67,21 @@ pub(super) fn finalize(
     refuse_older(older)?;
     let nodes = view.topology.nodes().map(|node| node.id).collect();
     let entry = TopologyEntry::FinalizeUpgrade { feature_version: newest, nodes };
-    cluster.submit_change(ClusterChange::Propose(entry)).map_err(FinalizeError::Cluster)
+    cluster.submit_change(ClusterChange::Propose(entry)).map_err(FinalizeError::Cluster)?;
+    await_public_keys(shared);
+    Ok(())
+}
+
+/// Lets the members announce their keys, so that the operator can go on to change a password or the
+/// secret. The upgrade is finalized even if one is late.
+fn await_public_keys(shared: &SharedState) {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let start = Instant::now();
+    while start.elapsed() < TIMEOUT
+        && shared.cluster.view().is_some_and(|view| !view.topology.has_all_public_keys())
+    {
+        thread::sleep(TIMEOUT / 100);
+    }
 }
 
 fn refuse_older(mut addresses: Vec<String>) -> Result<(), FinalizeError> {

@@ -10,6 +10,7 @@ use std::{
     fmt::Write as _,
     io,
     path::{self, Path},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -31,7 +32,7 @@ use crate::{
         driver::{self, BusOptions, bus_options, bus_port_of},
         upgrade::request_releases,
     },
-    config::{Config, file::SettingSource},
+    config::{Config, file::SettingSource, logins::PlainLogin, users},
     datadir::pools,
     release::{FeatureVersion, NodeRelease},
     topology::{NodeId, TopologyNode},
@@ -138,7 +139,8 @@ impl NodeClient {
         server.config.cluster.is_enabled = true;
         let named = server.has_address_option().then(|| discover_bus(&mut server)).transpose();
         let named = named.map_err(|error| server.error(error))?.flatten();
-        let (bus, port) = (bus_options(&server.config, None)?, bus_port_of(&server.config)?);
+        let bus = subcommand_bus_options(&server.config, server.login())?;
+        let port = bus_port_of(&server.config)?;
         let address = NodeAddress { host: server.address.host.clone(), port };
         let client = Self { bus, address, server, runtime: new_runtime()? };
         let status = client.status(&client.address)?;
@@ -285,12 +287,24 @@ fn discover_bus(server: &mut TargetServer) -> io::Result<Option<NodeId>> {
     Ok(String::from_utf8_lossy(&id).parse().ok())
 }
 
+/// Offers this login and those of the configuration, and asks a node to prove only the secret.
+fn subcommand_bus_options(
+    config: &Config,
+    login: Option<PlainLogin>,
+) -> Result<BusOptions, ToolError> {
+    // Without the ACL file, the other logins may still do.
+    let with_file = (!config.aclfile.is_empty()).then(|| users::load(config).ok()).flatten();
+    let mut config = with_file.unwrap_or_else(|| config.clone());
+    config.cluster.admin_logins.splice(..0, login);
+    Ok(bus_options(&Config { acl: Arc::default(), protected_mode: false, ..config })?)
+}
+
 fn new_runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 fn recover(config: &Config) -> ToolResult {
-    let (dir, bus) = (Path::new(&config.dir), bus_options(config, None)?);
+    let (dir, bus) = (Path::new(&config.dir), subcommand_bus_options(config, None)?);
     print_diagnostic(&format!("Folder: {}", path::absolute(dir)?.display()));
     let slots = match new_runtime()?
         .block_on(driver::recover(&dir.join(&config.cluster.file), &bus))?

@@ -25,7 +25,9 @@ use crate::{
         tls_proxy,
     },
     cluster::NodeAddress,
-    config::{Config, StartupConfig, args::DirectiveSources, file::SettingSource},
+    config::{
+        Config, StartupConfig, args::DirectiveSources, file::SettingSource, logins::PlainLogin,
+    },
     datadir::pools,
     os::start_error::StartError,
 };
@@ -222,6 +224,15 @@ impl TargetServer {
         Err(last_error)
     }
 
+    /// The login that the options and `REDISCLI_AUTH` give.
+    pub(super) fn login(&self) -> Option<PlainLogin> {
+        let password = self.args.password.clone().or_else(|| env::var("REDISCLI_AUTH").ok());
+        let [user, password] =
+            [&self.args.user, &password].map(|it| it.as_deref().map(str::as_bytes));
+        user.or(password)?;
+        Some(PlainLogin::new(user.unwrap_or_default(), password.unwrap_or_default()))
+    }
+
     /// The options come first, then the passwords of the configuration, then `REDISCLI_AUTH`.
     fn log_in(&self, mut connection: ServerConnection) -> io::Result<ServerConnection> {
         connection.timeout = TIMEOUT;
@@ -232,17 +243,15 @@ impl TargetServer {
             if !own.is_empty() && check_reply(connection.log_in(&[own])?).is_ok() {
                 return Ok(connection);
             }
-            match connection.authenticate(&self.config) {
+            match connection.authenticate(&self.config, None) {
                 Err(
                     ConnectionError::AuthRequired { .. } | ConnectionError::AuthRejected { .. },
                 ) => {}
                 result => return result.map(|()| connection).map_err(io::Error::other),
             }
         }
-        let password = password.clone().or_else(|| env::var("REDISCLI_AUTH").ok());
-        if user.is_some() || password.is_some() {
-            let login = [user.as_deref().unwrap_or("default"), password.as_deref().unwrap_or("")];
-            check_reply(connection.log_in(&login.map(str::as_bytes))?)?;
+        if let Some(login) = self.login() {
+            check_reply(connection.log_in(&[&login.user, &login.password.0])?)?;
         } else if let RespValue::Error(line) = connection.call(&[b"PING"])? {
             if line.starts_with(b"NOAUTH") {
                 return Err(io::Error::other("NOAUTH: give its password with -a or REDISCLI_AUTH"));

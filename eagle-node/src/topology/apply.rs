@@ -172,9 +172,9 @@ impl Topology {
 
     /// Updates a node's addresses or incarnation (the ID of its data).
     fn update_node(&mut self, node: &TopologyNode) -> Result<(), TopologyError> {
-        let known = self.nodes.get_mut(&node.id).ok_or(TopologyError::UnknownNode(node.id))?;
+        let known = self.nodes.get(&node.id).ok_or(TopologyError::UnknownNode(node.id))?;
         let has_new_incarnation = known.incarnation != node.incarnation;
-        *known = node.clone();
+        self.insert_node(node);
         // The node may have lost acknowledged writes, and keys that were migrated to it.
         if has_new_incarnation {
             self.remove_from_in_sync(node.id);
@@ -205,12 +205,19 @@ impl Topology {
         let number = numbers.find(|number| !self.groups.contains_key(number));
         let number = number.expect("a cluster has far fewer groups than numbers");
         self.next_group_number = number + 1;
-        self.nodes.insert(node.id, node.clone());
+        self.insert_node(node);
         self.epoch = self.epoch.saturating_add(1);
         self.groups.insert(number, ReplicaGroup::new(group, node.id, self.epoch));
         self.group_index.invalidate();
         self.slots.assign(slots, Some(number));
         Ok(())
+    }
+
+    fn insert_node(&mut self, node: &TopologyNode) {
+        let mut node = node.clone();
+        // 0.4.0 drops the key, and all nodes must compute the same topology.
+        node.addresses.public_key.take_if(|_| !self.feature_version.allows_node_keys());
+        self.nodes.insert(node.id, node);
     }
 
     fn forget_node(&mut self, node: NodeId) -> Result<(), TopologyError> {
@@ -224,6 +231,7 @@ impl Topology {
             return Err(TopologyError::LastNode);
         }
         self.leave_group(node)?;
+        self.remember_former_member(node);
         self.nodes.remove(&node);
         self.cancel_key_migrations(node);
         Ok(())

@@ -21,6 +21,7 @@ mod entry;
 mod group;
 mod id;
 mod moves;
+mod node_key;
 mod placement;
 mod replicas;
 mod sharing;
@@ -41,6 +42,7 @@ pub use self::{
     group::ReplicaGroup,
     id::{GroupId, MigrationId, NodeId},
     moves::{MigrationAttempt, SlotMigration},
+    node_key::{NodeKey, NodePublicKey},
     placement::PlacementStep,
     sharing::{SharedScripts, SharedUser, SharedUsers, decode_bytes, encode_bytes},
     slots::SlotSet,
@@ -84,6 +86,9 @@ pub struct Topology {
     slot_migrations: moves::SlotMoves,
     #[serde(default, skip_serializing_if = "FeatureVersion::is_first")]
     feature_version: FeatureVersion,
+    /// The most recently removed nodes, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_members: Vec<(NodeId, NodePublicKey)>,
     /// The most recently applied requests, oldest first, each with its error if it was rejected.
     #[serde(rename = "remembered")]
     recent_results: Vec<(u128, Option<TopologyError>)>,
@@ -147,6 +152,9 @@ pub struct NodeEndpoints {
     /// `cluster-replica-async`. [`Topology::apply`] must not depend on it, because 0.3.0 drops it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_async: bool,
+    /// The key by which the others recognize it. `None` before feature version 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<NodePublicKey>,
 }
 
 impl NodeEndpoints {

@@ -45,8 +45,8 @@ pub(crate) fn replicate(cluster: &TestCluster) {
 
 #[test]
 fn probes_and_metrics_know_replicas() {
-    // A replica with the wrong password gets no full sync, so it is not ready and reports why. Its
-    // primary rejects writes for lack of a replica. With the right password both are ready.
+    // A replica that gets a wrong port has no full sync, so it is not ready and reports why. Its
+    // primary rejects writes for lack of a replica. With the right port both are ready.
     let ports = [free_port(), free_port()];
     let nodes = ports.map(|port| {
         let port = port.to_string();
@@ -60,14 +60,13 @@ fn probes_and_metrics_know_replicas() {
         (response.status, response.body)
     };
     let probe = |node: usize| ["/ready", "/serving", "/started"].map(|path| get(node, path).0);
-    expect_ok(&cluster, 0, &["ACL", "SETUSER", "copier", "on", ">secret", "+@all", "~*", "&*"]);
     expect_ok(&cluster, 0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    expect_ok(&cluster, 1, &["CONFIG", "SET", "masteruser", "copier", "masterauth", "wrong"]);
+    expect_ok(&cluster, 0, &["CONFIG", "SET", "cluster-announce-port", &free_port().to_string()]);
     replicate(&cluster);
     wait_until(&cluster, "the probes follow", || {
         probe(0) == [503, 200, 200] && probe(1) == [503, 503, 200]
     });
-    wait_until(&cluster, "it says why", || get(1, "/ready").1.contains("masterauth"));
+    wait_until(&cluster, "it says why", || get(1, "/ready").1.contains("Connection refused"));
     wait_until(&cluster, "the primary says why", || {
         get(0, "/ready").1.contains("min-replicas-to-write")
     });
@@ -82,7 +81,7 @@ fn probes_and_metrics_know_replicas() {
                 &["redis_master_link_up{master_host=\"127.0.0.1\"", "\"syncing\"} 1\n"],
             )
     });
-    expect_ok(&cluster, 1, &["CONFIG", "SET", "masterauth", "secret"]);
+    expect_ok(&cluster, 0, &["CONFIG", "SET", "cluster-announce-port", "0"]);
     wait_until(&cluster, "both are ready", || [probe(0), probe(1)] == [[200; 3]; 2]);
     wait_until(&cluster, "metrics with a link", || {
         let lag = "redis_connected_slave_lag_seconds{slave_ip=\"127.0.0.1\"";

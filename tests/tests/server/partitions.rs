@@ -276,7 +276,7 @@ fn a_new_node_refuses_other_hosts() {
         hosts.run_on(host, || run_eagledb(&args)).0 == 0
     };
     wait_until("the cluster port answers", || answers(0, "127.0.0.1"));
-    assert!(!answers(1, &own) && server.wait_for_log("was closed: cluster-secret is empty"));
+    assert!(!answers(1, &own) && server.wait_for_log("was closed: it is on another host"));
     assert!(text(&connect(1, &own).reply().expect("a refusal")).starts_with("DENIED"));
 
     connect(0, "127.0.0.1").call(&["CONFIG", "SET", "protected-mode", "no"]);
@@ -316,8 +316,8 @@ fn a_cluster_on_several_hosts_keeps_running_without_a_secret() {
             call(1, &["CLUSTER", "ADDSLOTS", &assigned.to_string()]);
             all_report(&format!("slots_assigned:{assigned}"))
         });
-        wait_until("the warning", || {
-            servers[0].log().matches("can change the cluster").count() >= assigned
-        });
+        // With protected mode, only the members' keys count.
+        let status = ["cluster", "status", "--bind", &own, "--port", &PORT.to_string()];
+        assert_eq!(hosts.run_on(0, || run_eagledb(&status)).0 == 0, mode == "no");
     }
 }

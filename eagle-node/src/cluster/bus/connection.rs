@@ -1,16 +1,10 @@
-//! A cluster bus connection: optional TLS, then the authentication handshake, then frames.
-//!
-//! An empty secret keeps nobody out, so it is only accepted for loopback connections, unless
-//! protected mode is off ([`BusOptions::allows_empty_secret`]). The port may still listen on all
-//! addresses, as it does by default for a cluster on one machine.
+//! A cluster bus connection: optional TLS, then the [handshake](super::handshake), then frames.
 
 use std::{
+    collections::BTreeSet,
     fmt, io,
     net::SocketAddr,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -25,9 +19,11 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 pub(crate) use super::socket::BusSocket;
 use super::{
     address_book::AddressBook,
-    challenge::{GREETING_BYTES, HandshakeGreeting, HandshakeSide, NONCE_BYTES, PROOF_BYTES},
+    admission::BusAdmission,
     frame::{BusFrame, FrameHeader, HEADER_BYTES, frame_kind},
-    identity::{DUPLICATE_MESSAGE, PeerProcess, ProcessIdentity},
+    handshake::{self, AcceptedPeer},
+    identity::{PeerProcess, ProcessIdentity},
+    proofs::PeerCredentials,
     socket::connect_reusing_port,
 };
 use crate::{
@@ -46,11 +42,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other host may leave packets unacknowledged.
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The reason why nodes on other hosts are rejected, and the remedy.
-pub(crate) const NEEDS_SECRET_MESSAGE: &str = "cluster-secret is empty, so nodes of other hosts are \
-     refused. Give all nodes the same cluster-secret, or set 'protected-mode no' if only they \
-     reach the cluster port";
-
 /// The options for connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct BusOptions {
@@ -58,10 +49,10 @@ pub(crate) struct BusOptions {
     pub(crate) node_id: SharedNodeId,
     /// Distinguishes this process from a copy of its node.
     pub(crate) identity: Arc<ProcessIdentity>,
-    /// The cluster secret.
-    pub(crate) secret: Arc<[u8]>,
-    /// Whether an empty secret is also accepted for other hosts.
-    pub(crate) allows_empty_secret: Arc<AtomicBool>,
+    /// Decides who may connect, and what this node proves.
+    pub(crate) admission: Arc<BusAdmission>,
+    /// The nodes with which the authentication of the last request has failed.
+    pub(crate) denied_nodes: Arc<Mutex<BTreeSet<NodeAddress>>>,
     /// The *actual* addresses of other nodes: where their connections come from, which may differ
     /// from the addresses that they announce.
     pub(crate) addresses: AddressBook,
@@ -103,6 +94,8 @@ pub(crate) struct BusConnection {
     pub(crate) node: Option<NodeId>,
     /// Its process, unless it runs 0.1.0.
     pub(super) process: Option<Arc<PeerProcess>>,
+    /// What the other end has proven, if it initiated the connection.
+    pub(super) credentials: PeerCredentials,
 }
 
 impl BusConnection {
@@ -156,7 +149,7 @@ impl BusOptions {
 
     async fn open(&self, port: Option<u16>, at: &NodeAddress) -> io::Result<BusConnection> {
         let stream = connect_reusing_port(port, (&at.host, at.port)).await?;
-        let endpoints = self.configure_socket(&stream)?;
+        let endpoints = configure_socket(&stream)?;
         let mut socket: Box<dyn BusSocket> = match &loaded::current().bus {
             None => Box::new(stream),
             Some((_, client)) => {
@@ -164,32 +157,9 @@ impl BusOptions {
                 Box::new(TlsConnector::from(Arc::clone(client)).connect(name, stream).await?)
             }
         };
-        let greeting = HandshakeGreeting::new(self.node_id.get(), self.identity.new_nonce()?);
-        socket.write_all(greeting.bytes()).await?;
-        socket.flush().await?;
-        let peer_nonce: [u8; NONCE_BYTES] = read_array(&mut socket).await?;
-        self.identity.check_nonce(&peer_nonce)?;
-        socket
-            .write_all(&greeting.prove(HandshakeSide::Initiator, &self.secret, &peer_nonce))
-            .await?;
-        socket.flush().await?;
-        let proof: [u8; PROOF_BYTES] =
-            read_array(&mut socket).await.map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => {
-                    io::Error::other("the node there has another cluster-secret")
-                }
-                _ => error,
-            })?;
-        let [is_accepted, is_refused] = [HandshakeSide::Acceptor, HandshakeSide::Refuser]
-            .map(|side| greeting.is_valid_proof(side, &self.secret, &peer_nonce, &proof));
-        self.identity.record_handshake(at, is_refused, Instant::now());
-        if is_refused {
-            return Err(io::Error::other(DUPLICATE_MESSAGE));
-        }
-        if !is_accepted {
-            return Err(io::Error::other("the node there does not know cluster-secret"));
-        }
-        Ok(BusConnection { socket, endpoints, node: None, process: None })
+        handshake::initiate(self, &mut *socket, endpoints, at).await?;
+        let credentials = PeerCredentials::default();
+        Ok(BusConnection { socket, endpoints, node: None, process: None, credentials })
     }
 
     /// Accepts a connection from another node.
@@ -200,53 +170,16 @@ impl BusOptions {
     }
 
     async fn accept_handshake(&self, stream: TcpStream) -> io::Result<BusConnection> {
-        let endpoints = self.configure_socket(&stream)?;
+        let endpoints = configure_socket(&stream)?;
         let mut socket: Box<dyn BusSocket> = match &loaded::current().bus {
             None => Box::new(stream),
             Some((server, _)) => {
                 Box::new(TlsAcceptor::from(Arc::clone(server)).accept(stream).await?)
             }
         };
-        let greeting: [u8; GREETING_BYTES] = read_array(&mut socket).await?;
-        let greeting = HandshakeGreeting::parse(greeting)
-            .ok_or_else(|| io::Error::other("it is no node of EagleDB"))?;
-        let own_nonce = self.identity.new_nonce()?;
-        socket.write_all(&own_nonce).await?;
-        socket.flush().await?;
-        let proof: [u8; PROOF_BYTES] = read_array(&mut socket).await?;
-        if !greeting.is_valid_proof(HandshakeSide::Initiator, &self.secret, &own_nonce, &proof) {
-            return Err(io::Error::other("it has another cluster-secret"));
-        }
-        let (node, now) = (greeting.node(), Instant::now());
-        let peer = node.zip(self.identity.check_nonce(greeting.nonce())?);
-        // An isolated process may be a copy, so it must not refuse the original.
-        let peer =
-            peer.filter(|(_, id)| *id != self.identity.id && !self.identity.is_isolated(now));
-        let other = peer.filter(|_| node != self.node_id.get());
-        let process = other.and_then(|(node, id)| self.identity.admit(node, id, now));
-        let is_refused = peer.is_some() && process.is_none();
-        let side = if is_refused { HandshakeSide::Refuser } else { HandshakeSide::Acceptor };
-        socket.write_all(&greeting.prove(side, &self.secret, &own_nonce)).await?;
-        socket.flush().await?;
-        if is_refused {
-            return Err(io::Error::other(DUPLICATE_MESSAGE));
-        }
-        Ok(BusConnection { socket, endpoints, node, process })
-    }
-
-    /// Configures the socket. Returns the local and the remote address.
-    fn configure_socket(&self, stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
-        let (local, remote) = (stream.local_addr()?, stream.peer_addr()?);
-        let is_loopback = remote.ip().to_canonical().is_loopback();
-        if self.secret.is_empty()
-            && !is_loopback
-            && !self.allows_empty_secret.load(Ordering::Relaxed)
-        {
-            return Err(io::Error::other(NEEDS_SECRET_MESSAGE));
-        }
-        stream.set_nodelay(true)?;
-        set_ack_timeout(stream, ACK_TIMEOUT)?;
-        Ok((local, remote))
+        let AcceptedPeer { node, process, credentials } =
+            handshake::accept(self, &mut *socket, endpoints).await?;
+        Ok(BusConnection { socket, endpoints, node, process, credentials })
     }
 
     /// Sends a request to another node on a new connection. Also returns the local address.
@@ -262,7 +195,9 @@ impl BusOptions {
             };
             RpcError { may_have_arrived, reason: format!("Node {at}: {reason}") }
         };
-        let mut connection = self.connect(at).await.map_err(|error| rpc_error(false, error))?;
+        let connection = self.connect(at).await;
+        self.warn_if_denied(at, connection.as_ref().err());
+        let mut connection = connection.map_err(|error| rpc_error(false, error))?;
         let response = timeout(RESPONSE_TIMEOUT, async {
             // The cluster ID is 0, because requests may cross clusters.
             let frame = BusFrame::Request(request).encode(0);
@@ -276,9 +211,28 @@ impl BusOptions {
             Err(_) => Err(rpc_error(true, io::ErrorKind::TimedOut.into())),
         }
     }
+
+    /// Most requests are repeated in silence, but the operator must learn why a node cannot join.
+    fn warn_if_denied(&self, at: &NodeAddress, error: Option<&io::Error>) {
+        let mut nodes = self.denied_nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        match error.filter(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            Some(error) if nodes.insert(at.clone()) => {
+                tracing::warn!("The authentication with node {at} has failed: {error}");
+            }
+            Some(_) => {}
+            None => nodes.retain(|node| node != at),
+        }
+    }
 }
 
-async fn read_array<const N: usize>(
+/// Configures the socket. Returns the local and the remote address.
+fn configure_socket(stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
+    stream.set_nodelay(true)?;
+    set_ack_timeout(stream, ACK_TIMEOUT)?;
+    Ok((stream.local_addr()?, stream.peer_addr()?))
+}
+
+pub(super) async fn read_array<const N: usize>(
     socket: &mut (dyn AsyncRead + Send + Unpin),
 ) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];

@@ -3,13 +3,13 @@
 //!
 //! ```text
 //!   the forwarding node                          the primary
-//!     connects to the cluster port, and authenticates with cluster-secret
+//!     connects to the cluster port, and authenticates
 //!     ForwardClient, with the client's address ─▶
 //!                                              ◀─ Done; a core takes over the socket
 //!     the client's bytes, unframed ◀────────────▶
 //! ```
 //!
-//! The primary trusts the address because the sender knows the secret. It applies protected mode
+//! The primary trusts the address because the sender is a member. It applies protected mode
 //! and the limit on failed logins to it, as for its own clients. A *core* is a thread that serves
 //! one shard and its own clients.
 //!

@@ -1,11 +1,12 @@
 //! Keeps a copy of a node away from the original's cluster. A copy has the same node ID, cluster ID
-//! and secret, so the handshake also compares two things that are not in the data directory:
+//! and key, so the handshake also compares two things that are not in the data directory:
 //!
 //! ```text
-//!   nonce   "EGID" │ hash of deployment-name, or 0: [6] │ process ID: [6] │ random: [16]
+//!   nonce   "EGID" │ hash of deployment-name, or 0: [6] │ process ID: [6] │ "KEYS" │ random: [12]
 //! ```
 //!
-//! The proofs cover the nonces. 0.1.0 sends only random bytes, and is always accepted.
+//! The proofs cover the nonces. Up to 0.4.0, "KEYS" is random too. 0.1.0 sends only random bytes,
+//! and is never taken for a copy.
 //!
 //! A second process with the ID of a living node is refused. If it has just started, it then
 //! ignores all nodes, so that several copies cannot form a majority. That ends when the refusing
@@ -21,11 +22,14 @@ use std::{
 
 use sha2::{Digest, Sha256};
 
-use super::challenge::NONCE_BYTES;
 use crate::{cluster::NodeAddress, os::entropy::entropy, topology::NodeId};
 
+/// Size of each side's nonce.
+pub(super) const NONCE_BYTES: usize = 32;
 const MAGIC: &[u8] = b"EGID";
 const TAG_BYTES: usize = 6;
+/// Marks the nonce of a release that exchanges [proofs](super::proofs).
+const PROOFS_MARK: &[u8] = b"KEYS";
 /// A living node sends a heartbeat to each voter every second, and to the others every two. A
 /// refused one retries as often.
 const SILENCE_MAX: Duration = Duration::from_millis(2500);
@@ -82,7 +86,8 @@ impl ProcessIdentity {
         if self.is_copy() {
             return Err(io::Error::other(DUPLICATE_MESSAGE));
         }
-        let (mut nonce, prefix) = ([0; NONCE_BYTES], [MAGIC, &self.deployment, &self.id].concat());
+        let (mut nonce, prefix) =
+            ([0; NONCE_BYTES], [MAGIC, &self.deployment, &self.id, PROOFS_MARK].concat());
         getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
         nonce[..prefix.len()].copy_from_slice(&prefix);
         Ok(nonce)
@@ -148,6 +153,16 @@ impl ProcessIdentity {
     fn is_copy(&self) -> bool {
         lock(&self.refusals).values().any(|(first, last)| *last - *first >= REFUSAL_MAX)
     }
+}
+
+/// The part of a nonce that is the same for all connections of a process.
+pub(super) fn constant_part(nonce: &[u8]) -> &[u8] {
+    &nonce[..MAGIC.len() + 2 * TAG_BYTES + PROOFS_MARK.len()]
+}
+
+/// Whether the sender of a nonce exchanges [proofs](super::proofs).
+pub(super) fn has_proofs(nonce: &[u8]) -> bool {
+    constant_part(nonce).ends_with(PROOFS_MARK)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -3,28 +3,33 @@
 //! and searches go straight to a core instead, over a `CoreLink`.
 
 use std::{
+    collections::BTreeMap,
     io,
-    net::TcpListener,
-    sync::Arc,
+    net::{IpAddr, SocketAddr, TcpListener},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use tokio::{
     io::BufReader,
     net::TcpStream,
-    sync::{Semaphore, mpsc::Sender, oneshot},
+    sync::{Semaphore, mpsc::Sender},
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use super::{
+    admission::PeerAccess,
     connection::{BusOptions, read_frame, write_frame},
     forwarding,
     frame::BusFrame,
+    handshake::denied,
     relay::InboundRelay,
+    requests,
 };
 use crate::{
-    cluster::{ClusterRequest, ClusterResponse, driver::ControlEvent},
+    audit,
+    cluster::{ClusterRequest, driver::ControlEvent},
     config::Config,
     os::{
         listener::{
@@ -45,6 +50,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const BIND_INTERVAL: Duration = Duration::from_secs(1);
 /// With this buffer, a heartbeat takes one read. A forwarded client's connection gets none.
 const READ_BUFFER_BYTES: usize = 512;
+/// How many different warnings about closed connections are logged in an interval.
+const WARNINGS_MAX: usize = 32;
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The listen backlog.
 const LISTEN_BACKLOG: u32 = 511;
 
@@ -135,12 +143,25 @@ async fn accept(
             if let (Err(error), Ok(from)) = (serve(stream, &bus, &events, &inbound).await, from)
                 && error.kind() != io::ErrorKind::UnexpectedEof
             {
-                tracing::warn!(
-                    "The connection from {from} to the cluster port was closed: {error}"
-                );
+                log_closed(from, &error);
             }
             drop(permit);
         });
+    }
+}
+
+/// Logs why a connection was closed. Anybody can cause that, so the rate is limited.
+fn log_closed(from: SocketAddr, error: &io::Error) {
+    static RECENT: Mutex<BTreeMap<(IpAddr, String), Instant>> = Mutex::new(BTreeMap::new());
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        audit::record_failed_login(&requests::actor_at(from), "HANDSHAKE", "WRONGPASS");
+    }
+    let (mut recent, now) = (RECENT.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+    recent.retain(|_, logged| now - *logged < WARNING_INTERVAL);
+    let warning = (from.ip(), error.to_string());
+    if recent.len() < WARNINGS_MAX && !recent.contains_key(&warning) {
+        tracing::warn!("The connection from {from} to the cluster port was closed: {error}");
+        recent.insert(warning, now);
     }
 }
 
@@ -165,7 +186,24 @@ async fn serve(
         if !connection.is_admitted(bus, Instant::now()) {
             return Ok(());
         }
+        let access = bus.admission.access_of(&connection.credentials, Instant::now());
+        let access = access.map_err(denied)?;
         let event = match (frame, connection.node) {
+            (BusFrame::Request(ClusterRequest::ForwardClient { remote, local }), Some(node))
+                if access == PeerAccess::Full =>
+            {
+                return forwarding::accept_client(connection, node, (remote, local), inbound).await;
+            }
+            (BusFrame::Request(request), node) => {
+                let peer = (access, node.is_some_and(|node| bus.admission.is_member(node)));
+                let response = requests::respond(&mut connection, request, peer, events).await?;
+                let frame = BusFrame::Response(response).encode(cluster);
+                write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
+                continue;
+            }
+            (BusFrame::Search { .. }, _) if access != PeerAccess::Full => return Ok(()),
+            // It may be a new member, which this node learns of from the others.
+            _ if access != PeerAccess::Full => continue,
             (BusFrame::Raft { mut from, message }, Some(node)) => {
                 if from.host.is_empty() {
                     from.host = remote.ip().to_string();
@@ -191,20 +229,8 @@ async fn serve(
                 write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
                 continue;
             }
-            (BusFrame::Request(ClusterRequest::ForwardClient { remote, local }), Some(node)) => {
-                return forwarding::accept_client(connection, node, (remote, local), inbound).await;
-            }
             (BusFrame::Response(_) | BusFrame::SearchReply(_), _) => {
                 return Err(io::Error::other("it sent an unsolicited response"));
-            }
-            (BusFrame::Request(request), _) => {
-                let (reply, response) = oneshot::channel();
-                let event = ControlEvent::Request { request, from: remote.ip(), reply };
-                events.send(event).await.map_err(eof)?;
-                let response = response.await.unwrap_or(ClusterResponse::Busy);
-                let frame = BusFrame::Response(response).encode(cluster);
-                write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
-                continue;
             }
             (_, None) => return Err(io::Error::other("it sent no node ID")),
         };

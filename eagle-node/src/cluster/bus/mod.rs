@@ -2,13 +2,16 @@
 //! pub/sub, searches and forwarded clients.
 
 pub(super) mod address_book;
-pub mod challenge;
+pub(super) mod admission;
 pub(super) mod connection;
 pub(super) mod forwarding;
 pub mod frame;
+mod handshake;
 pub(super) mod identity;
 pub(super) mod links;
 pub(super) mod listener;
+mod proofs;
 pub(super) mod relay;
+mod requests;
 pub(crate) mod search;
 mod socket;

@@ -53,7 +53,7 @@ use self::{
     handover::HandoverDriver,
     health_checks::HealthChecks,
     reconcile::ReconcileState,
-    setup::{check_stored_kind, local_node_of, open_control_plane, warn_of_no_secret},
+    setup::{check_stored_kind, local_node_of, open_control_plane},
     users::UserSync,
 };
 pub(crate) use self::{
@@ -66,6 +66,7 @@ pub(crate) use super::bus::{
 };
 use super::{
     bus::{
+        admission::KnownMembers,
         frame::BusFrame,
         links::{BusLinks, unix_ms},
         listener,
@@ -220,8 +221,8 @@ impl ClusterHandle {
             open_control_plane(&config, port, incarnation, shared.features.version())?;
         let former_group = control_plane.identity.former_group;
         let has_left = control_plane.identity.has_left_cluster || former_group.is_some();
-        let mut bus = bus_options(&config, Some(control_plane.id()))?;
-        bus.traffic = Arc::clone(&shared.cluster.traffic);
+        shared.cluster.node_key.get_or_init(|| Arc::clone(&store.node_key));
+        let bus = setup::member_bus_options(shared, control_plane.id())?;
         let listeners = listener::listen(&config, port)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
         let mut cluster_thread = ClusterThread {
@@ -234,6 +235,8 @@ impl ClusterHandle {
             config_version,
             port,
             is_port_local: listeners.iter().all(setup::is_loopback),
+            is_unprotected: false,
+            members_version: None,
             position_recorder: position_recorder.clone(),
             ticks: 0,
             has_stopped: false,
@@ -254,13 +257,12 @@ impl ClusterHandle {
         };
         let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
-        cluster_thread.update_empty_secret_policy(&config);
-        cluster_thread.warn_of_no_secret(&config);
         let system = |error| StartError::System { operation: "start the cluster's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         runtime.block_on(cluster_thread.process_ready());
         check_stored_kind(&cluster_thread.control_plane, &config)?;
+        cluster_thread.warn_if_unprotected(&shared.config().1);
         let group = read_synced_group(Path::new(&config.dir)).map_err(StartError::File)?;
         cluster_thread.roles = RoleTracker::at_start(shared, group.or(former_group), has_left);
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
@@ -350,6 +352,11 @@ struct ClusterThread {
     port: u16,
     /// No other host can reach it.
     is_port_local: bool,
+    /// It accepts other hosts without a secret or password.
+    is_unprotected: bool,
+    /// What the cluster port knows: the cluster ID, the applied index, and whether the users are
+    /// confirmed.
+    members_version: Option<(u64, u64, bool)>,
     position_recorder: Option<Arc<PositionRecorder>>,
     ticks: u64,
     has_stopped: bool,
@@ -414,7 +421,7 @@ impl ClusterThread {
             self.config_version = version;
             // The incarnation, here 0, is ignored.
             self.control_plane.set_local_node(local_node_of(&config, self.port, 0));
-            self.update_empty_secret_policy(&config);
+            self.warn_if_unprotected(&config);
         }
         self.exchange_pool_state();
         self.report_status();
@@ -432,7 +439,6 @@ impl ClusterThread {
         if !self.send_heartbeats(is_changed) {
             return;
         }
-        self.update_empty_secret_policy(&self.shared.config().1);
         self.publish_view(true);
         self.offer_configured_users();
     }
@@ -471,27 +477,31 @@ impl ClusterThread {
         );
     }
 
-    /// Decides whether an empty secret is accepted from other hosts: it is if protected mode is
-    /// off, or if the cluster already has remote nodes. Such a cluster was formed without a secret,
-    /// perhaps by an older release. Adding a secret requires stopping all nodes, so an upgrade must
-    /// not demand one.
-    fn update_empty_secret_policy(&self, config: &Config) {
-        let is_remote = |node: &TopologyNode| match node.addresses.host.parse::<IpAddr>() {
-            Ok(address) => !address.to_canonical().is_loopback(),
-            Err(_) => !matches!(&*node.addresses.host, "" | "localhost"),
-        };
-        let (me, topology) = (self.control_plane.id(), self.control_plane.topology());
-        let has_remote = topology.nodes().any(|node| node.id != me && is_remote(node));
-        let allows = !config.protected_mode || has_remote;
-        if !self.bus.allows_empty_secret.swap(allows, Ordering::Relaxed) && allows && self.ticks > 0
-        {
-            self.warn_of_no_secret(config);
+    fn warn_if_unprotected(&mut self, config: &Config) {
+        let is_unprotected = !self.is_port_local
+            && !config.protected_mode
+            && config.cluster.secret.is_empty()
+            && config.acl.has_anonymous_cluster_admin();
+        if !std::mem::replace(&mut self.is_unprotected, is_unprotected) && is_unprotected {
+            let (port, uses_tls) = (self.port, config.cluster.uses_tls);
+            let condition = if uses_tls { " with a trusted certificate" } else { "" };
+            tracing::warn!(
+                "This node has no password: whoever reaches port {port}{condition} can change the \
+                 cluster. Set requirepass or cluster-secret"
+            );
         }
     }
 
-    fn warn_of_no_secret(&self, config: &Config) {
-        let allows_empty_secret = self.bus.allows_empty_secret.load(Ordering::Relaxed);
-        warn_of_no_secret(config, self.is_port_local, self.port, allows_empty_secret);
+    /// Passes a change of the members to the cluster port.
+    fn publish_members(&mut self) {
+        let (control_plane, is_confirmed) = (&self.control_plane, self.users.is_confirmed());
+        let member = control_plane.raft_member();
+        let version = (control_plane.cluster_id(), member.applied_index(), is_confirmed);
+        if self.members_version.replace(version) != Some(version) {
+            let key = Arc::clone(&self.store.node_key);
+            let members = KnownMembers::new(control_plane.id(), key, member, is_confirmed);
+            self.bus.admission.set_members(members);
+        }
     }
 
     /// Handles an event. After a Raft message it handles further queued ones, so that one write
@@ -655,6 +665,7 @@ impl ClusterThread {
         let mut view = self.control_plane.view();
         // The users come first, so that a new primary has them when it learns of its election.
         self.sync_users();
+        self.publish_members();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
         view.raft.is_reopening_slots = self.is_reopening_slots();

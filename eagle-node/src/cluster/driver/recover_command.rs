@@ -4,7 +4,7 @@
 //! This is for a cluster that has lost a majority of its Raft voters for good. The file holds the
 //! node's identity and Raft log.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use super::{BusOptions, RAFT_TUNING};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
         raft::store::ClusterStore,
     },
     file_ops,
-    topology::{NodeId, SlotSet},
+    topology::{NodeId, NodeKey, SlotSet},
 };
 
 /// Turns the node that owns this file into a single-node cluster. Returns the slots that it keeps,
@@ -26,6 +26,8 @@ pub(crate) async fn recover(
     bus: &BusOptions,
 ) -> Result<Result<SlotSet, Vec<NodeId>>, ClusterRecoveryError> {
     let (mut store, stored) = open_state(path)?;
+    // A voter that refused an old password would be taken for dead.
+    bus.admission.set_members(stored.known_members(Arc::clone(&store.node_key)));
     let mut alive = Vec::new();
     for (node, address) in stored.other_voters() {
         let response =
@@ -44,10 +46,12 @@ pub(crate) async fn recover(
     Ok(Ok(slots))
 }
 
-/// Turns a copy of a node into a single-node cluster with new IDs.
+/// Turns a copy of a node into a single-node cluster with new IDs and a new key.
 pub(crate) fn detach(path: &Path) -> Result<(), ClusterRecoveryError> {
     let ((mut store, stored), mut rng) = (open_state(path)?, fastrand::Rng::new());
     let id = NodeId::new(std::array::from_fn(|_| rng.u8(..)));
+    let key = NodeKey::generate().map_err(|error| StoreError::Open(path.to_path_buf(), error))?;
+    store.node_key = key.into();
     Ok(store.write(&stored.recover_as(id, &mut rng)?.1)?)
 }
 

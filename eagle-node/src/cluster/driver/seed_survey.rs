@@ -3,12 +3,7 @@
 //! `restore-if-empty` needs that. The other nodes may be at the same stage, so a thread answers at
 //! the cluster port meanwhile, as a loading node whose cluster has no members.
 
-use std::{
-    io,
-    net::TcpListener,
-    sync::{Arc, atomic::Ordering},
-    thread::JoinHandle,
-};
+use std::{io, net::TcpListener, sync::Arc, thread::JoinHandle};
 
 use futures_util::future::join_all;
 use tokio::{
@@ -62,9 +57,7 @@ impl SeedSurvey {
     pub(crate) fn start(config: &Config) -> Result<Self, StartError> {
         let port = bus_port_of(config)
             .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
-        let (bus, seeds, own_cluster) =
-            (bus_options(config, None)?, seed_nodes(config)?, entropy());
-        bus.allows_empty_secret.store(!config.protected_mode, Ordering::Relaxed);
+        let (bus, seeds, own_cluster) = (bus_options(config)?, seed_nodes(config)?, entropy());
         let name = config.cluster.failover_group.clone();
         let identity = ClusterResponse::Identity {
             node: NodeId::new([0; 20]),
@@ -120,7 +113,7 @@ impl Drop for SeedSurvey {
 /// Whether the failover group works without this node: a seed has a leader, and is in sync. The
 /// cluster port stays closed, so that no other node takes this one for empty.
 pub(crate) fn has_in_sync_seed(config: &Config) -> Result<bool, StartError> {
-    let bus = bus_options(config, None)?;
+    let bus = bus_options(config)?;
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build()

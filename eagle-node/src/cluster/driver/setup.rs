@@ -1,12 +1,7 @@
 //! What the cluster thread derives from the configuration: ports, addresses, bus options and the
 //! state file.
 
-use std::{
-    fmt,
-    net::TcpListener,
-    path::Path,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{fmt, net::TcpListener, path::Path, sync::Arc};
 
 use super::RAFT_TUNING;
 use crate::{
@@ -15,7 +10,8 @@ use crate::{
         StoreError, bootstrap,
         bus::{
             address_book::AddressBook,
-            connection::{BusOptions, NEEDS_SECRET_MESSAGE, SharedNodeId},
+            admission::BusAdmission,
+            connection::{BusOptions, SharedNodeId},
             identity::ProcessIdentity,
         },
         raft::store::ClusterStore,
@@ -27,6 +23,7 @@ use crate::{
         tls::loaded::{self, LoadedTls},
     },
     release::FeatureVersion,
+    shared::SharedState,
     topology::{NodeEndpoints, NodeId},
 };
 
@@ -49,18 +46,34 @@ pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {
     }
 }
 
-/// The options for connections to other nodes.
-pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
+/// The options for connections to other nodes, for a subcommand or a node that has not started.
+pub(crate) fn bus_options(config: &Config) -> Result<BusOptions, StartError> {
     if config.cluster.uses_tls && loaded::current().bus.is_none() {
         LoadedTls::load_bus(&config.tls).map_err(StartError::Tls)?.install();
     }
-    let secret = config.cluster.secret.0.clone().into();
-    // `eagle-node cluster` may connect to nodes on any host.
-    let allows_empty_secret = Arc::new(AtomicBool::new(node.is_none()));
-    let (node_id, addresses, traffic) =
-        (SharedNodeId::new(node), AddressBook::default(), Arc::default());
-    let identity = Arc::new(ProcessIdentity::new(&config.cluster.deployment_name));
-    Ok(BusOptions { node_id, identity, secret, allows_empty_secret, addresses, traffic })
+    let fixed = Arc::new(config.clone());
+    Ok(BusOptions {
+        node_id: SharedNodeId::new(None),
+        identity: Arc::new(ProcessIdentity::new(&config.cluster.deployment_name)),
+        admission: Arc::new(BusAdmission::new(move || Arc::clone(&fixed))),
+        denied_nodes: Arc::default(),
+        addresses: AddressBook::default(),
+        traffic: Arc::default(),
+    })
+}
+
+/// The same for a running node, which follows the changes of its configuration.
+pub(super) fn member_bus_options(
+    shared: &Arc<SharedState>,
+    node: NodeId,
+) -> Result<BusOptions, StartError> {
+    let source = Arc::clone(shared);
+    Ok(BusOptions {
+        node_id: SharedNodeId::new(Some(node)),
+        admission: Arc::new(BusAdmission::new(move || source.config().1)),
+        traffic: Arc::clone(&shared.cluster.traffic),
+        ..bus_options(&shared.config().1)?
+    })
 }
 
 /// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
@@ -100,6 +113,8 @@ pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) ->
         is_witness: config.cluster.is_witness,
         can_share: config.cluster.shares_users() || config.cluster.shares_scripts(),
         sentinel_port: config.cluster.sentinel_port,
+        // It is in the state file.
+        public_key: None,
     };
     let learns_host = announce_config.ip.is_empty();
     LocalNode { incarnation, addresses, learns_host, ..LocalNode::default() }
@@ -112,26 +127,28 @@ pub(super) fn open_control_plane(
     incarnation: u64,
     feature_version: FeatureVersion,
 ) -> Result<(ClusterStore, ControlPlane), StartError> {
-    let local = LocalNode { feature_version, ..local_node_of(config, bus_port, incarnation) };
-    let (store, (identity, persisted)) = open_store(config, &local).map_err(|error| {
-        match error.is_damage() && config.cluster.is_failover_group() {
-            true => StartError::Damaged(unusable_state(error).to_string()),
-            false => unusable_state(error),
-        }
-    })?;
+    let mut local = LocalNode { feature_version, ..local_node_of(config, bus_port, incarnation) };
+    let (store, (identity, persisted)) =
+        open_store(config, &mut local).map_err(|error| {
+            match error.is_damage() && config.cluster.is_failover_group() {
+                true => StartError::Damaged(unusable_state(error).to_string()),
+                false => unusable_state(error),
+            }
+        })?;
     let (tuning, seeds) = (raft_tuning(config), seed_nodes(config)?);
     let control_plane =
         ControlPlane::new(identity, persisted, local, tuning, &seeds, fastrand::u64(..));
     Ok((store, control_plane.map_err(unusable_state)?))
 }
 
-/// Opens the node's cluster state file, which holds its identity and Raft log. A new file gets a
-/// single-node cluster.
+/// Opens the node's cluster state file, which holds its identity, key and Raft log. A new file gets
+/// a single-node cluster.
 fn open_store(
     config: &Config,
-    local: &LocalNode,
+    local: &mut LocalNode,
 ) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), StoreError> {
     let (mut store, persisted) = ClusterStore::open(Path::new(&config.cluster.file))?;
+    local.addresses.public_key = Some(store.node_key.public_key());
     if let Some(persisted) = persisted {
         return Ok((store, persisted));
     }
@@ -211,25 +228,4 @@ pub(super) fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError
 
 pub(super) fn is_loopback(listener: &TcpListener) -> bool {
     listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
-}
-
-/// Warns about an empty cluster secret, if other hosts can reach this node.
-pub(super) fn warn_of_no_secret(
-    config: &Config,
-    is_port_local: bool,
-    port: u16,
-    allows_empty_secret: bool,
-) {
-    if !config.cluster.secret.0.is_empty() || is_port_local {
-        return;
-    }
-    if allows_empty_secret {
-        let condition = if config.cluster.uses_tls { " with a trusted certificate" } else { "" };
-        tracing::warn!(
-            "cluster-secret is empty: whoever reaches port {port}{condition} can change the \
-             cluster. To change that, stop all nodes, and start them with the same cluster-secret"
-        );
-    } else {
-        tracing::warn!("{NEEDS_SECRET_MESSAGE}");
-    }
 }

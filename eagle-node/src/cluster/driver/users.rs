@@ -45,6 +45,11 @@ impl UserSync {
         }
         Self::default()
     }
+
+    /// Whether the node's users are not shared, or are known to be current.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.outdated_since_us.is_none()
+    }
 }
 
 impl ClusterThread {

@@ -105,8 +105,8 @@ impl SlotMigrator {
                 send_syncslots(&mut opened(&mut open.target).connection, request.name(), attempt)?;
             }
             SourceAction::OpenPipelines(attempt) => {
-                let address = &opened(&mut open.target).address;
-                let all = (0..SNAPSHOT_PIPELINES).map(|_| self.open_pipeline(address, attempt));
+                let target = &*opened(&mut open.target);
+                let all = (0..SNAPSHOT_PIPELINES).map(|_| self.open_pipeline(target, attempt));
                 open.pipelines =
                     Some(ShardedLoader::from_pipelines(all.collect::<Result<_, _>>()?));
             }
@@ -192,7 +192,7 @@ impl SlotMigrator {
     fn connect_to_target(&self, node: NodeId) -> Result<TargetConnection, MigrationError> {
         let view = self.shared.cluster.view().ok_or(MigrationError::NoCluster)?;
         let address = self.client_address_of(&view, node)?;
-        let connection = self.connect(&address, ACK_TIMEOUT)?;
+        let connection = self.connect(node, &address, ACK_TIMEOUT)?;
         Ok(TargetConnection { node, address, connection, libraries: Arc::default() })
     }
 
@@ -226,6 +226,7 @@ impl SlotMigrator {
 
     fn connect(
         &self,
+        node: NodeId,
         address: &str,
         ack_timeout: Duration,
     ) -> Result<ServerConnection, MigrationError> {
@@ -237,7 +238,7 @@ impl SlotMigrator {
             Arc::default(),
             ack_timeout,
         )?;
-        connection.authenticate(&config)?;
+        connection.authenticate(&config, self.shared.cluster.login_password(node))?;
         Ok(connection)
     }
 
@@ -254,7 +255,8 @@ impl SlotMigrator {
         target.timeout = REPLY_TIMEOUT;
         target.announce_node()?;
         target.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        if let Some(password) = config.cluster.node_password()
+        let node_password = self.shared.cluster.login_password(node);
+        if let Some(password) = node_password.or_else(|| config.cluster.node_password())
             && !matches!(target.log_in(&[NODE_USER, password.as_bytes()])?, RespValue::Error(_))
         {
             return Ok((target, Some([NODE_USER.to_vec(), password.into_bytes()])));
@@ -272,10 +274,10 @@ impl SlotMigrator {
     /// Opens a pipeline that carries keys to the target.
     fn open_pipeline(
         &self,
-        address: &str,
+        target: &TargetConnection,
         attempt: AttemptId,
     ) -> Result<CommandPipeline, MigrationError> {
-        let mut connection = self.connect(address, TARGET_TIMEOUT)?;
+        let mut connection = self.connect(target.node, &target.address, TARGET_TIMEOUT)?;
         send_syncslots(&mut connection, "FEED", attempt)?;
         connection.stream.set_read_timeout(None)?;
         connection.stream.set_write_timeout(Some(TARGET_TIMEOUT))?;

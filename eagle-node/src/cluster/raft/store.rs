@@ -5,6 +5,7 @@
 //! | --- | --- | --- |
 //! | `facts` | `format`, `identity` | JSON |
 //! | `facts` | `hard state`, `snapshot` | protobuf, as raft-rs defines it |
+//! | `facts` | `node key` | the 32 bytes of the private key |
 //! | `log` | index of an entry | protobuf |
 
 use std::{
@@ -23,6 +24,7 @@ use crate::{
     cluster::{NodeIdentity, PersistedLog, StateWrite, StoreError},
     file_ops,
     release::FeatureVersion,
+    topology::NodeKey,
 };
 
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
@@ -41,6 +43,8 @@ pub(crate) struct ClusterStore {
     /// The format version in the file, and the one that the next write stores.
     stored_format: u32,
     format: u32,
+    /// A file without a key gets a new one with its next write, and so before it is announced.
+    pub(crate) node_key: Arc<NodeKey>,
 }
 
 fn open(path: &Path, has_sync_failed: &Arc<AtomicBool>) -> Result<Database, StoreError> {
@@ -86,14 +90,15 @@ impl ClusterStore {
             opened => opened?,
         });
         let format = FeatureVersion::FIRST.formats().cluster;
+        let failed = |error| StoreError::Open(path.to_path_buf(), error);
         let mut store = Self {
             // `CONFIG SET dir` may change the working directory before the file is reopened.
-            path: std::path::absolute(path)
-                .map_err(|error| StoreError::Open(path.to_path_buf(), error))?,
+            path: std::path::absolute(path).map_err(failed)?,
             database,
             has_sync_failed,
             stored_format: format,
             format,
+            node_key: NodeKey::generate().map_err(failed)?.into(),
         };
         let persisted =
             store.read().map_err(|error| StoreError::Read(path.to_path_buf(), error))?;
@@ -113,6 +118,9 @@ impl ClusterStore {
             .filter(|format| *format <= FeatureVersion::NEWEST.formats().cluster)
             .ok_or("it is of a newer release")?;
         self.stored_format = self.format;
+        if let Some(seed) = metadata.get("node key")? {
+            self.node_key = NodeKey::from_seed(seed.value().try_into()?).into();
+        }
         let Some(identity) = metadata.get("identity")? else { return Ok(None) };
         let identity: NodeIdentity = serde_json::from_slice(identity.value())?;
         let mut persisted = PersistedLog::default();
@@ -149,7 +157,7 @@ impl ClusterStore {
             None => open(&self.path, &self.has_sync_failed),
         };
         let written = database.and_then(|database| {
-            let changed = apply_write(&database, write, self.format);
+            let changed = apply_write(&database, write, self.format, &self.node_key);
             if changed.is_ok() {
                 self.stored_format = self.format;
             }
@@ -166,13 +174,19 @@ impl ClusterStore {
     }
 }
 
-fn apply_write(database: &Database, write: &StateWrite, format: u32) -> Result<(), redb::Error> {
+fn apply_write(
+    database: &Database,
+    write: &StateWrite,
+    format: u32,
+    node_key: &NodeKey,
+) -> Result<(), redb::Error> {
     let bytes = |message: &dyn Message| message.write_to_bytes().expect("a whole message");
     let transaction = database.begin_write()?;
     {
         let mut metadata = transaction.open_table(METADATA)?;
         let mut log = transaction.open_table(LOG)?;
         metadata.insert("format", format.to_string().as_bytes())?;
+        metadata.insert("node key", &node_key.seed()[..])?;
         if let Some(identity) = &write.identity {
             metadata.insert("identity", &*serde_json::to_vec(identity).expect("plain data"))?;
         }

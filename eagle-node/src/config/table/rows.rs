@@ -587,10 +587,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "nodes whose cluster a new node joins, each host:port")
         .long("The nodes whose cluster a new node joins when it starts: host:port, separated by \
                spaces. The first node of the list creates the cluster."),
-    fixed("cluster-secret", ValueFormat::Text, "", ConfigField::Redacted(field!(cluster.secret)),
-        "secret that all nodes of a cluster share, \"\" for none")
-        .long("A secret that all nodes of a cluster share. A node without it cannot join. With \
-               \"\", protected-mode refuses nodes of other hosts, unless the cluster has some."),
+    live("cluster-secret", ValueFormat::Text, "", ConfigField::Redacted(field!(cluster.secret)),
+        "secret that a node needs to join, \"\" for the password")
+        .long("The secret that a node needs to join a cluster or group, and that 'eagle-node \
+               cluster' needs. With \"\", they need the password of a user who may run ACL \
+               SETUSER. Members know each other by their keys, so it can be changed node by node."),
     fixed("cluster-port", ValueFormat::Integer(0, 65535), "0",
         ConfigField::U16(field!(cluster.port)),
         "TCP port for other nodes, 0 for 'port' plus 10000")
@@ -724,8 +725,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                while the server runs. That role is kept in 'dir' until this directive is changed."),
     live("masterauth", ValueFormat::Text, "", ConfigField::Text(field!(replica.password)),
         "password for the primary").alias("primaryauth")
-        .long("The password for the server that replicaof names, and for the other nodes of a \
-               cluster. \"\" is no password; in a cluster, it is that of requirepass."),
+        .long("The password for the server that replicaof names. A node without cluster-secret \
+               also offers it to join a cluster or group. \"\" is no password."),
     live("masteruser", ValueFormat::Text, "", ConfigField::Text(field!(replica.user)),
         "user for the primary").alias("primaryuser")
         .long("The user for the server that replicaof names. \"\" is the default user."),

@@ -27,7 +27,9 @@ pub(super) fn introduce(
     shared: &SharedState,
     primary: &str,
 ) -> Result<Option<DataSetRecord>, LinkError> {
-    connection.authenticate(config)?;
+    let target =
+        shared.cluster.view().and_then(|view| Some(view.topology.group_of(view.me)?.primary));
+    connection.authenticate(config, target.and_then(|node| shared.cluster.login_password(node)))?;
     let uses_tls = config.replica.uses_tls && config.tls.port != 0;
     let port = match config.replica.announced_port {
         0 if uses_tls => config.tls.port,

@@ -24,13 +24,15 @@ use eagle_shard::slot::SlotBits;
 
 use self::{migration::SlotMigrations, traffic::BusTraffic};
 use super::published::RcuCell;
-use crate::topology::{NodeId, Topology, TopologyProposal};
+use crate::topology::{NodeId, NodeKey, Topology, TopologyProposal};
 
 /// The published cluster state. [`Default`]: the node is not in a cluster.
 #[derive(Debug)]
 pub struct ClusterState {
     view: RcuCell<Option<Arc<ClusterView>>>,
     version: AtomicU64,
+    /// The node's private key.
+    pub(crate) node_key: OnceLock<Arc<NodeKey>>,
     /// Counters of the messages between nodes.
     pub traffic: Arc<BusTraffic>,
     /// This node's pending proposal to the control plane, as its group's primary.
@@ -160,6 +162,7 @@ impl Default for ClusterState {
         Self {
             view,
             version,
+            node_key: OnceLock::new(),
             traffic,
             proposal,
             proposal_waker,
@@ -176,6 +179,13 @@ impl ClusterState {
     #[must_use]
     pub fn view(&self) -> Option<Arc<ClusterView>> {
         self.view.load().clone()
+    }
+
+    /// The password with which this node logs in to another member's client port. `None` until
+    /// the topology has its key.
+    pub(crate) fn login_password(&self, target: NodeId) -> Option<String> {
+        let (view, key) = (self.view()?, self.node_key.get()?);
+        view.topology.public_key_of(view.me).map(|_| key.login_password(view.me, target))
     }
 
     /// Increases with each publication.

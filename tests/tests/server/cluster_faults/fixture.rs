@@ -160,7 +160,7 @@ impl FaultCluster {
         // Until then the first node is the only voter, or the only one that knows all others.
         let has_joined = |node: usize| match self.server {
             ServerKind::EagleDb => {
-                let status = || raft_status(self.bus_ports[node], SECRET);
+                let status = || raft_status(self.bus_ports[node], &["--cluster-secret", SECRET]);
                 let status = self.network.on_host(node, status);
                 status["voters"].as_array().is_some_and(|voters| voters.len() == GROUP)
             }

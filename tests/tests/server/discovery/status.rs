@@ -21,7 +21,7 @@ fn health(admin: SocketAddr) -> Value {
 #[test]
 fn a_group_is_degraded_while_no_replica_is_in_sync() {
     // A replica that is suspended falls behind. The primary needs the other one's vote to take it
-    // out of the in-sync set, so that one loses its link in another way: it is refused a login.
+    // out of the in-sync set, so that one loses its link in another way: it is given a wrong port.
     let group = GroupWithPorts::start(&LONG_TIMEOUT);
     let primary = group.wait_until_in_sync();
     let [node, suspended, refused] = [0, 1, 2].map(|nth| &group.nodes[(primary + nth) % 3]);
@@ -46,15 +46,15 @@ fn a_group_is_degraded_while_no_replica_is_in_sync() {
     });
     assert!(body(node.admin, "/metrics").contains("eagle_replica_lag_bytes{replica=\"127.0.0.1:"));
 
-    let mut replica = RawClient::connect(refused.process.address());
-    assert_eq!(call(&mut replica, "CONFIG SET masteruser nobody masterauth wrong"), "OK");
-    call(&mut client, "CLIENT KILL TYPE replica");
+    let wrong = free_port();
+    assert_eq!(call(&mut client, &format!("CONFIG SET cluster-announce-port {wrong}")), "OK");
     for admin in [node.admin, refused.admin] {
         let reason = group.wait_for("it is degraded", || health(admin)["degraded"].get(0).cloned());
-        assert!(reason.to_string().contains(&node.process.address().to_string()), "{reason}");
+        assert!(reason.to_string().contains(&format!("127.0.0.1:{wrong}")), "{reason}");
         assert!(body(admin, "/metrics").contains("\neagle_cluster_degraded_primaries 1\n"));
     }
     group.wait_for("it still serves", || (node.http_status("/primary") == 200).then_some(()));
+    assert_eq!(call(&mut client, "CONFIG SET cluster-announce-port 0"), "OK");
     suspended.process.signal("CONT");
     group.wait_for("it has recovered", || {
         (health(node.admin)["degraded"] == json!([])).then_some(())

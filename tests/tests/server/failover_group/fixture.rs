@@ -24,6 +24,9 @@ pub(super) const SHORT_TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "1000"];
 pub(super) struct TestGroup {
     pub(super) network: GroupNetwork,
     pub(super) dirs: Vec<Arc<TempDir>>,
+    /// The `cluster-secret` of the nodes that start. Without one, `network.login` is that of the
+    /// subcommands too.
+    pub(super) secret: &'static str,
     /// The further options of each node.
     pub(super) options: Vec<Vec<String>>,
     processes: Vec<Option<ServerProcess>>,
@@ -40,6 +43,7 @@ impl TestGroup {
         Self {
             network: GroupNetwork::new(3, hosts),
             dirs: (0..3).map(|_| new_dir()).collect(),
+            secret: "secret",
             options: ["2", "3", "2"].map(with_shards).into(),
             processes: (0..3).map(|_| None).collect(),
             volumes: Vec::new(),
@@ -78,7 +82,7 @@ impl TestGroup {
     }
 
     fn arguments(&self, node: usize) -> Vec<String> {
-        let mut args = words("--failover-group main --cluster-secret secret");
+        let mut args = words(&format!("--failover-group main --cluster-secret {}", self.secret));
         args.push("--cluster-join".to_owned());
         args.extend(self.network.nodes.iter().map(SocketAddr::to_string));
         args.extend(self.options[node].clone());
@@ -133,7 +137,11 @@ impl TestGroup {
     /// The output of `eagle-node cluster status` for a node.
     pub(super) fn status(&self, node: usize) -> String {
         let port = self.network.nodes[node].port().to_string();
-        let mut args = vec!["cluster", "status", "--port", &port, "--cluster-secret", "secret"];
+        let mut args = vec!["cluster", "status", "--port", &port, "--cluster-secret", self.secret];
+        if let Some(login) = self.network.login.filter(|_| self.secret.is_empty()) {
+            let [_, user, password] = login.split(' ').collect::<Vec<_>>()[..] else { panic!() };
+            args.extend(["--user", user, "-a", password]);
+        }
         let tls = self.options[node].windows(2).filter(|pair| pair[0].starts_with("--tls-"));
         args.extend(tls.flatten().map(String::as_str));
         self.network.on_host(node, || run_eagledb(&args).1)

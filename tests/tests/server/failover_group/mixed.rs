@@ -86,6 +86,10 @@ fn form(run: &FaultRun, rng: &mut fastrand::Rng) -> TestGroup {
     (0..3).for_each(|node| group.options[node].extend(run.config.options(node)));
     group.options.iter_mut().for_each(|options| options.extend(words(users::OPTIONS)));
     group.network.login = Some(users::OPERATOR_LOGIN);
+    if run.seed % 2 == 1 {
+        run.log("the nodes have no cluster-secret");
+        group.secret = "";
+    }
     let write_initial_data = |group: &TestGroup| {
         group.wait_for("the first write", || {
             let (_, mut primary) = group.network.connect_to_primary(PATIENCE)?;

@@ -1,5 +1,6 @@
 //! Tests of failover groups: a primary and its replicas that look like standalone servers.
 
+mod admission;
 mod backup;
 mod copies;
 mod damage;

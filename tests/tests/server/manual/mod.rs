@@ -15,7 +15,7 @@ use nix::sys::signal::Signal;
 
 use self::{
     blocks::{BlockName, blocks_of},
-    site::{CONFIG, ManualSite, PASSWORD, SECRET},
+    site::{CONFIG, ManualSite, PASSWORD},
 };
 
 const CLUSTER: &str = "cluster.md";
@@ -96,9 +96,7 @@ fn is_listed(block: BlockName) -> bool {
 
 /// Gives hosts the configuration file of a cluster node, for `eagle-node cluster` and `systemctl`.
 fn configure_cluster(site: &ManualSite, hosts: usize) {
-    let text = format!(
-        "dir /var/lib/eagledb\nrequirepass {PASSWORD}\ncluster-enabled yes\ncluster-secret {SECRET}\n"
-    );
+    let text = format!("dir /var/lib/eagledb\nrequirepass {PASSWORD}\ncluster-enabled yes\n");
     (0..hosts).for_each(|host| site.configure(host, &text));
 }
 

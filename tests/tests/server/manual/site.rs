@@ -29,7 +29,6 @@ use tempfile::TempDir;
 use super::blocks::{BlockName, ShellStatement};
 
 pub(super) const PASSWORD: &str = "password-of-the-manual";
-pub(super) const SECRET: &str = "secret-of-the-manual";
 /// The configuration file of the package.
 pub(super) const CONFIG: &str = "/etc/eagledb/eagledb.conf";
 /// The time between two commands of a quick operator.
@@ -212,7 +211,7 @@ impl ManualSite {
             .args(["-euc", &self.localize(host, code)])
             .current_dir(self.home(host))
             .env("PATH", format!("{}:{}", programs.display(), env::var("PATH").expect("a path")))
-            .envs([("PASSWORD", PASSWORD), ("SECRET", SECRET), ("EAGLE_CONF_SHARDS", "1")])
+            .envs([("PASSWORD", PASSWORD), ("EAGLE_CONF_SHARDS", "1")])
             .stdin(File::open(self.root.path().join("input")).expect("a file"))
             .stdout(output.try_clone().expect("a descriptor"))
             .stderr(output)

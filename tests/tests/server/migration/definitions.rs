@@ -105,9 +105,9 @@ fn a_node_takes_over_the_indexes_of_the_cluster_that_it_joins() {
 #[test]
 fn nodes_log_in_with_requirepass() {
     // Covers replication, slot migration, libraries, searches and the cluster tool. The third node
-    // has no password yet, and rejects AUTH.
+    // has no password yet, and knows that of the others only from `masterauth`.
     let mut cluster = TestCluster::start(2, &["--shards", "1", "--requirepass", "secret"]);
-    cluster.nodes.push(ClusterNode::start(&["--shards", "1"]));
+    cluster.nodes.push(ClusterNode::start(&["--shards", "1", "--masterauth", "secret"]));
     cluster.nodes.push(ClusterNode::start(&["--shards", "1", "--requirepass", "secret"]));
     let send_command = |node: usize, args: &[&str]| {
         let mut conn = cluster.connect(node);

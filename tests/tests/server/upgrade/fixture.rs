@@ -8,10 +8,11 @@ use std::{
 
 use eagle_node::release::FeatureVersion;
 use eagle_tests::{
-    cluster::{LONG_TIMEOUT, raft_status},
+    cluster::LONG_TIMEOUT,
     process::{ServerProcess, run_eagledb},
     wait::{wait_for, wait_until},
 };
+use serde_json::Value as Json;
 use tempfile::TempDir;
 
 use crate::{
@@ -46,6 +47,8 @@ pub(super) struct TestDeployment {
     pub(super) kind: DeploymentKind,
     pub(super) network: GroupNetwork,
     pub(super) dirs: Vec<Arc<TempDir>>,
+    /// The `requirepass` of the nodes that start and of the subcommands. It may be empty.
+    pub(super) password: &'static str,
     processes: Vec<Option<ServerProcess>>,
 }
 
@@ -56,18 +59,30 @@ impl TestDeployment {
         program: &Path,
         version: Option<FeatureVersion>,
     ) -> Self {
+        Self::form_with_login(kind, program, version, None)
+    }
+
+    /// The same with the password of an `AUTH` command.
+    pub(super) fn form_with_login(
+        kind: DeploymentKind,
+        program: &Path,
+        version: Option<FeatureVersion>,
+        login: Option<&'static str>,
+    ) -> Self {
         let count = if kind == DeploymentKind::Cluster { 4 } else { 3 };
         let mut this = Self {
             kind,
-            network: GroupNetwork::new(count, None),
+            network: GroupNetwork { login, ..GroupNetwork::new(count, None) },
+            password: login.map_or("", |login| &login["AUTH ".len()..]),
             dirs: (0..count).map(|_| new_dir(version)).collect(),
             processes: (0..count).map(|_| None).collect(),
         };
         this.nodes().for_each(|node| assert!(this.start(node, program)));
         if kind != DeploymentKind::Standalone {
-            for address in &this.network.nodes {
+            for node in this.nodes() {
                 wait_until("the nodes have joined", || {
-                    let status = raft_status(address.port() + 10_000, "");
+                    let status = this.tool(node, ["cluster", "status", "--json"]).1;
+                    let status: Json = serde_json::from_str(&status).unwrap_or_default();
                     status["voters"].as_array().is_some_and(|voters| voters.len() >= 3)
                         && status["topology"]["nodes"].as_object().map(|all| all.len())
                             == Some(count)
@@ -102,7 +117,11 @@ impl TestDeployment {
             DeploymentKind::Group => format!(" --failover-group main --cluster-join{seeds}"),
             DeploymentKind::Cluster => format!(" --cluster-enabled yes --cluster-join{seeds}"),
         };
-        let args = words(&format!("--shards {} {}{role}", 2 + node % 2, LONG_TIMEOUT.join(" ")));
+        let mut args =
+            words(&format!("--shards {} {}{role}", 2 + node % 2, LONG_TIMEOUT.join(" ")));
+        if !self.password.is_empty() {
+            args.extend(["--requirepass", self.password].map(str::to_owned));
+        }
         self.processes[node] = self.network.start(node, program, &self.dirs[node], None, &args);
         self.processes[node].is_some()
     }
@@ -160,8 +179,9 @@ impl TestDeployment {
     }
 
     /// Runs a subcommand of `eagle-node` for a node. Returns its exit code and its output.
-    pub(super) fn tool(&self, node: usize, [command, action]: [&str; 2]) -> (i32, String) {
-        run_eagledb(&[command, action, "--port", &self.port(node)])
+    pub(super) fn tool<const N: usize>(&self, node: usize, words: [&str; N]) -> (i32, String) {
+        let options = ["--port", &self.port(node), "--requirepass", self.password];
+        run_eagledb(&[&words[..], &options].concat())
     }
 
     /// Runs `upgrade finalize` until it has this result, because a stall makes a node unreachable.

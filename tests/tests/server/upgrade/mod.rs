@@ -2,4 +2,5 @@
 
 mod feature_version;
 pub(crate) mod fixture;
+mod password;
 mod rollback;

@@ -33,7 +33,7 @@ const LOAD_KEYS: usize = 4;
 const TAG: &str = "{b}";
 
 /// Sends a command to each node, until one replies with an integer.
-fn call_any(network: &GroupNetwork, command: &str) -> Option<i64> {
+pub(super) fn call_any(network: &GroupNetwork, command: &str) -> Option<i64> {
     (0..network.nodes.len()).find_map(|node| match network.connect(node, PATIENCE)?.call(command) {
         Some(RespValue::Integer(number)) => Some(number),
         _ => None,

@@ -1,0 +1,379 @@
+//! Who may use the cluster port. [`super::proofs`] establishes what a peer knows, and this module
+//! decides what that is worth. It does so again for each frame, so a removed member or an old
+//! password keeps no connection.
+//!
+//! | the peer proves | its access |
+//! | --- | --- |
+//! | the key of a member | full |
+//! | `cluster-secret`, if this node has one | full |
+//! | otherwise, the password of a cluster admin (`acl::cluster_admin`) | full, once the node's shared users are confirmed |
+//! | nothing, if the node has neither | the same, unless protected mode refuses its host |
+//! | the key of a removed member | it may read the status |
+//!
+//! Until the upgrade from 0.4.0 is finalized, the topology has no keys, and a member may go back to
+//! a release that cannot prove a password. Without a secret, such a member is known by its random
+//! ID alone. While it uses a key, no peer without that key can claim its ID.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use super::proofs::{OwnCredentials, PeerCredentials, SealedLogin};
+use crate::{
+    acl::password::PasswordHash,
+    cluster::RaftMember,
+    config::{Config, logins::PlainLogin},
+    origin::PeerAddr,
+    os::entropy::entropy,
+    shared::login_limiter::LoginLimiter,
+    topology::{NodeId, NodeKey, NodePublicKey, Topology},
+};
+
+/// A running member sends a heartbeat to each other one every two seconds.
+const KEY_IN_USE_PERIOD: Duration = Duration::from_secs(3);
+
+/// What a peer may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerAccess {
+    Full,
+    /// Its password may have been revoked while this node was away. It may read the status.
+    Unconfirmed,
+    /// It may read the status, to learn of its removal.
+    FormerMember,
+}
+
+/// Why a peer is refused. The text is for the log of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum PeerRefusal {
+    #[error("it has another cluster-secret")]
+    Secret,
+    #[error("it does not know the password")]
+    Password,
+    #[error(
+        "it is on another host, and this node has no password. Give all nodes the same requirepass \
+         or cluster-secret, or set 'protected-mode no' if only they reach the cluster port"
+    )]
+    ProtectedMode,
+}
+
+impl PeerRefusal {
+    /// The text for the refused peer.
+    pub(super) fn advice(self) -> &'static str {
+        match self {
+            Self::Secret => "the node there has another cluster-secret",
+            Self::Password => {
+                "the node there has no cluster-secret, and needs the current password of a user \
+                 who may run ACL SETUSER. A node takes it from requirepass, or from masteruser and \
+                 masterauth; a subcommand also from -a or REDISCLI_AUTH"
+            }
+            Self::ProtectedMode => {
+                "the node there has no password, so its protected mode refuses other hosts"
+            }
+        }
+    }
+}
+
+/// What a node knows of its cluster.
+#[derive(Debug)]
+pub(crate) struct KnownMembers {
+    me: NodeId,
+    key: Arc<NodeKey>,
+    public_key: NodePublicKey,
+    topology: Arc<Topology>,
+    /// The Raft IDs of the Raft group. A forgotten node stays in it for a moment.
+    raft_ids: Vec<u64>,
+    /// No change of the shared users can have been acknowledged without this node.
+    are_users_confirmed: bool,
+}
+
+impl KnownMembers {
+    pub(crate) fn new(
+        me: NodeId,
+        key: Arc<NodeKey>,
+        member: &RaftMember,
+        are_users_confirmed: bool,
+    ) -> Self {
+        let conf = member.conf_state();
+        let raft_ids = [&*conf.voters, &conf.learners, &conf.voters_outgoing].concat();
+        let (public_key, topology) = (key.public_key(), Arc::clone(member.topology()));
+        Self { me, key, public_key, topology, raft_ids, are_users_confirmed }
+    }
+
+    fn is_alone(&self) -> bool {
+        self.raft_ids.len() <= 1 && self.topology.nodes().count() <= 1
+    }
+
+    fn access_by_key(&self, node: NodeId, key: &NodePublicKey) -> Option<PeerAccess> {
+        if self.topology.public_key_of(node) == Some(key) || *key == self.public_key {
+            return Some(PeerAccess::Full);
+        }
+        let is_leaving = self.topology.node(node).is_none() && self.is_in_raft_group(node);
+        let access = if is_leaving { PeerAccess::Full } else { PeerAccess::FormerMember };
+        self.topology.is_former_member(node, key).then_some(access)
+    }
+
+    fn is_keyless_member(&self, node: NodeId) -> bool {
+        node != self.me
+            && match self.topology.node(node) {
+                Some(member) => member.addresses.public_key.is_none(),
+                None => !self.has_node_keys() && self.is_in_raft_group(node),
+            }
+    }
+
+    fn is_in_raft_group(&self, node: NodeId) -> bool {
+        self.raft_ids.contains(&node.raft_id())
+    }
+
+    fn has_node_keys(&self) -> bool {
+        self.topology.feature_version().allows_node_keys()
+    }
+}
+
+/// See the [module](self).
+pub(crate) struct BusAdmission {
+    config: Box<dyn Fn() -> Arc<Config> + Send + Sync>,
+    /// `None` in a subcommand, and before a node has opened its state file.
+    members: Mutex<Option<Arc<KnownMembers>>>,
+    /// The key that each keyless member has last used, and when.
+    keys_in_use: Mutex<BTreeMap<NodeId, (NodePublicKey, Instant)>>,
+    /// It is separate from that of the client port, so that a node cannot lock clients out.
+    limiter: LoginLimiter,
+    started: Instant,
+}
+
+impl BusAdmission {
+    /// `config` returns the current configuration.
+    pub(crate) fn new(config: impl Fn() -> Arc<Config> + Send + Sync + 'static) -> Self {
+        Self {
+            config: Box::new(config),
+            members: Mutex::default(),
+            keys_in_use: Mutex::default(),
+            limiter: LoginLimiter::new(entropy()),
+            started: Instant::now(),
+        }
+    }
+
+    fn members(&self) -> Option<Arc<KnownMembers>> {
+        self.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_members(&self, members: KnownMembers) {
+        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(members));
+    }
+
+    pub(super) fn is_member(&self, node: NodeId) -> bool {
+        self.members().is_some_and(|members| members.topology.node(node).is_some())
+    }
+
+    /// All that this node can prove.
+    pub(super) fn own_credentials(&self) -> OwnCredentials {
+        let config = (self.config)();
+        let secret = config.cluster.secret.clone();
+        let logins = if secret.is_empty() { config.join_logins() } else { Vec::new() };
+        let node = self.members().map(|members| (members.me, Arc::clone(&members.key)));
+        OwnCredentials { node, secret, logins }
+    }
+
+    /// The first login of a cluster admin that `open` recovers with one of its password hashes.
+    /// The others count towards `auth-failures-per-minute`.
+    pub(super) fn find_login(
+        &self,
+        offered: &[SealedLogin],
+        (local, remote): (SocketAddr, SocketAddr),
+        open: impl Fn(&SealedLogin, &PasswordHash) -> Option<PlainLogin>,
+    ) -> Option<PlainLogin> {
+        let (config, peer) = ((self.config)(), PeerAddr::Tcp { remote, local });
+        let (limit, now_us) =
+            (config.auth_failures_per_minute, self.started.elapsed().as_micros() as u64);
+        offered.iter().find_map(|sealed| {
+            let user = config.acl.cluster_admin(&sealed.user)?;
+            if self.limiter.is_locked_out(&peer, &sealed.user, limit, now_us) {
+                return None;
+            }
+            let login = user.passwords().iter().find_map(|hash| open(sealed, hash));
+            if login.is_none() {
+                self.limiter.record_failure(&peer, [&sealed.user, &sealed.guess_id], limit, now_us);
+            }
+            login
+        })
+    }
+
+    /// What a peer may do now.
+    pub(super) fn access_of(
+        &self,
+        peer: &PeerCredentials,
+        now: Instant,
+    ) -> Result<PeerAccess, PeerRefusal> {
+        let members = self.members();
+        let by_key = members.as_ref().zip(peer.node).zip(peer.key.as_ref());
+        let by_key = by_key.and_then(|((members, node), key)| members.access_by_key(node, key));
+        match by_key {
+            Some(PeerAccess::Full) => Ok(PeerAccess::Full),
+            _ => self
+                .access_without_key(members.as_deref(), peer, now)
+                .or_else(|refusal| by_key.ok_or(refusal)),
+        }
+    }
+
+    fn access_without_key(
+        &self,
+        members: Option<&KnownMembers>,
+        peer: &PeerCredentials,
+        now: Instant,
+    ) -> Result<PeerAccess, PeerRefusal> {
+        let config = (self.config)();
+        if !config.cluster.secret.is_empty() {
+            let is_proven = peer.secret == config.cluster.secret;
+            return is_proven.then_some(PeerAccess::Full).ok_or(PeerRefusal::Secret);
+        }
+        if let Some((members, node)) = members.zip(peer.node)
+            && members.is_keyless_member(node)
+            && self.claim_id(node, peer.key.as_ref(), now)
+        {
+            return Ok(PeerAccess::Full);
+        }
+        let is_valid =
+            |login: &PlainLogin| config.acl.accepts_cluster_admin(&login.user, &login.password.0);
+        if !peer.login.as_ref().is_some_and(is_valid) {
+            if !config.acl.has_anonymous_cluster_admin() {
+                return Err(PeerRefusal::Password);
+            }
+            if config.protected_mode && !peer.is_local {
+                return Err(PeerRefusal::ProtectedMode);
+            }
+        }
+        match members.is_none_or(|members| members.are_users_confirmed || members.is_alone()) {
+            true => Ok(PeerAccess::Full),
+            false => Ok(PeerAccess::Unconfirmed),
+        }
+    }
+
+    /// Records that a peer acts as a keyless member. Returns false if another one does.
+    fn claim_id(&self, node: NodeId, key: Option<&NodePublicKey>, now: Instant) -> bool {
+        let mut keys = self.keys_in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        keys.retain(|_, (_, used)| now - *used < KEY_IN_USE_PERIOD);
+        if keys.get(&node).is_some_and(|(known, _)| Some(known) != key) {
+            return false;
+        }
+        keys.extend(key.map(|key| (node, (key.clone(), now))));
+        true
+    }
+
+    /// Checks a node that has accepted this one's connection. It need not be a cluster admin here,
+    /// if it knows a password that this node has offered.
+    pub(super) fn check_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
+        match self.access_of(peer, Instant::now()) {
+            _ if peer.login.is_some() => Ok(()),
+            Ok(PeerAccess::FormerMember) => Err(PeerRefusal::Password),
+            access => access.map(drop),
+        }
+    }
+
+    /// The same for 0.4.0, which proves neither its ID nor a password. A node that is alone trusts
+    /// the address that it was given, so that it can replace a lost member during an upgrade.
+    pub(super) fn check_older_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
+        let members = self.members().filter(|members| !members.is_alone());
+        match (self.check_acceptor(peer), members) {
+            (Err(PeerRefusal::Password), None) => Ok(()),
+            (Err(PeerRefusal::Password | PeerRefusal::ProtectedMode), Some(members))
+                if !members.has_node_keys() =>
+            {
+                Ok(())
+            }
+            (result, _) => result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        release::FeatureVersion,
+        topology::{
+            GroupId, NodeEndpoints, SlotSet, TopologyEntry, TopologyNode, TopologyProposal,
+        },
+    };
+
+    fn id(node: u8) -> NodeId {
+        NodeId::new([node; 20])
+    }
+
+    fn key(seed: u8) -> NodeKey {
+        NodeKey::from_seed([seed; 32])
+    }
+
+    /// Node 1 with a password, in a cluster with the nodes 2 and 3 that has forgotten node 4.
+    fn admission(version: FeatureVersion, raft_nodes: &[u8]) -> BusAdmission {
+        let join = |node| {
+            let public_key = Some(key(node).public_key());
+            let addresses = NodeEndpoints { public_key, ..NodeEndpoints::default() };
+            let member = TopologyNode { id: id(node), incarnation: 0, addresses };
+            TopologyEntry::node_join(member, GroupId::new([node; 20]), SlotSet::default())
+        };
+        let (mut topology, forget) =
+            (Topology::new(version), TopologyEntry::NodeForget { node: id(4) });
+        for (request_id, entry) in (0..).zip((1..=4).map(join).chain([forget])) {
+            topology.apply(&TopologyProposal { request_id, entry }).unwrap();
+        }
+        let config =
+            Arc::new(Config::default().with_changes(&[(b"requirepass", b"pw")], true).unwrap());
+        let admission = BusAdmission::new(move || Arc::clone(&config));
+        admission.set_members(KnownMembers {
+            me: id(1),
+            key: key(1).into(),
+            public_key: key(1).public_key(),
+            topology: topology.into(),
+            raft_ids: raft_nodes.iter().map(|node| id(*node).raft_id()).collect(),
+            are_users_confirmed: true,
+        });
+        admission
+    }
+
+    fn peer(node: u8, seed: Option<u8>) -> PeerCredentials {
+        let key = seed.map(|seed| key(seed).public_key());
+        PeerCredentials { node: Some(id(node)), key, ..PeerCredentials::default() }
+    }
+
+    #[test]
+    fn a_member_needs_its_own_key_which_counts_until_it_has_left_the_raft_group() {
+        for (raft_nodes, former) in
+            [(&[1, 2, 3, 4][..], PeerAccess::Full), (&[1, 2, 3], PeerAccess::FormerMember)]
+        {
+            let admission = admission(FeatureVersion::NEWEST, raft_nodes);
+            let access = |node, seed| admission.access_of(&peer(node, seed), Instant::now()).ok();
+            assert_eq!(
+                [access(2, Some(2)), access(4, Some(4))],
+                [PeerAccess::Full, former].map(Some)
+            );
+            for (node, seed) in [(2, None), (2, Some(4)), (4, None), (1, Some(4)), (9, Some(9))] {
+                assert_eq!(access(node, seed), None, "{node} {seed:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn before_the_finalization_an_id_admits_only_while_its_member_is_silent() {
+        let (admission, now) = (admission("3".parse().unwrap(), &[1, 2, 3]), Instant::now());
+        let admits = |node, seed, at| admission.access_of(&peer(node, seed), at).is_ok();
+        assert!(admits(2, Some(2), now) && admits(3, None, now));
+        assert!(!admits(2, None, now) && !admits(2, Some(9), now));
+        assert!(!admits(1, None, now) && !admits(4, None, now) && !admits(9, Some(9), now));
+        // It has gone back to 0.4.0.
+        assert!(admits(2, None, now + KEY_IN_USE_PERIOD));
+    }
+
+    #[test]
+    fn a_login_password_holds_only_for_its_target_and_while_its_node_is_a_member() {
+        let topology =
+            Arc::clone(&admission(FeatureVersion::NEWEST, &[]).members().unwrap().topology);
+        let accepts = |seed, from, to| {
+            topology
+                .accepts_node_login(id(1), key(seed).login_password(id(from), id(to)).as_bytes())
+        };
+        assert!(accepts(2, 2, 1) && !accepts(2, 2, 3) && !accepts(4, 4, 1) && !accepts(4, 2, 1));
+    }
+}

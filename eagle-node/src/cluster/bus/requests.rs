@@ -1,0 +1,97 @@
+//! Requests at the cluster port: which of them a peer may make, and their lines in the audit trail.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use tokio::sync::{mpsc::Sender, oneshot};
+
+use super::{admission::PeerAccess, connection::BusConnection};
+use crate::{
+    acl::NODE_USER,
+    audit::{self, AuditActor, AuditOutcome},
+    cluster::{ClusterRequest, ClusterResponse, driver::ControlEvent},
+    topology::{Topology, TopologyEntry},
+};
+
+const REMOVED: &str = "NOAUTH A removed node needs the current cluster-secret or password";
+const UNCONFIRMED: &str = "CLUSTERDOWN The node has no leader, or has not caught up with it";
+
+/// Has the control plane respond to a request, if the peer may make it. `is_member` is whether it
+/// has the ID of a member.
+pub(super) async fn respond(
+    connection: &mut BusConnection,
+    request: ClusterRequest,
+    (access, is_member): (PeerAccess, bool),
+    events: &Sender<ControlEvent>,
+) -> io::Result<ClusterResponse> {
+    let (action, remote) = (describe_change(&request), connection.endpoints.1);
+    let mut response = match (access, &request) {
+        (PeerAccess::Full, _) | (_, ClusterRequest::Identify | ClusterRequest::IsMember { .. }) => {
+            submit(request, remote, events).await?
+        }
+        // A member may adopt the topology of a status, so it must not get one without the users.
+        (_, ClusterRequest::Status) if is_member => ClusterResponse::Busy,
+        (_, ClusterRequest::Status) => submit(request, remote, events).await?,
+        (PeerAccess::FormerMember, _) => ClusterResponse::Rejected(REMOVED.to_owned()),
+        // Nodes repeat these.
+        (_, ClusterRequest::Join(_) | ClusterRequest::ForwardClient { .. }) => {
+            ClusterResponse::Busy
+        }
+        _ => ClusterResponse::Rejected(UNCONFIRMED.to_owned()),
+    };
+    if let ClusterResponse::Status(status) = &mut response
+        && access != PeerAccess::Full
+    {
+        Arc::make_mut(&mut status.topology).copy_shared_state(&Topology::default());
+    }
+    let outcome = match &response {
+        ClusterResponse::Busy => None,
+        ClusterResponse::TimedOut => Some(AuditOutcome::Unknown),
+        ClusterResponse::Rejected(line) => Some(AuditOutcome::from_error(Some(line.as_bytes()))),
+        _ => Some(AuditOutcome::Ok),
+    };
+    if let Some((action, outcome)) = action.zip(outcome) {
+        let login = connection.credentials.login.as_ref();
+        let actor = actor_at(remote).with_user(login.map_or(NODE_USER, |login| &login.user));
+        audit::record(&actor, &action, outcome);
+    }
+    Ok(response)
+}
+
+/// A peer of the cluster port, for the audit trail.
+pub(super) fn actor_at(remote: SocketAddr) -> AuditActor {
+    AuditActor::at(remote).via("cluster-port")
+}
+
+async fn submit(
+    request: ClusterRequest,
+    remote: SocketAddr,
+    events: &Sender<ControlEvent>,
+) -> io::Result<ClusterResponse> {
+    let (reply, response) = oneshot::channel();
+    let event = ControlEvent::Request { request, from: remote.ip(), reply };
+    events.send(event).await.map_err(|_| io::ErrorKind::UnexpectedEof)?;
+    Ok(response.await.unwrap_or(ClusterResponse::Busy))
+}
+
+/// The action of a request that changes the cluster.
+fn describe_change(request: &ClusterRequest) -> Option<String> {
+    Some(match request {
+        ClusterRequest::Join(proposal) => match &proposal.entry {
+            TopologyEntry::NodeJoin { node, .. } => format!("JOIN {}", node.id),
+            _ => "JOIN".to_owned(),
+        },
+        ClusterRequest::Invite(at) => format!("INVITE {}", audit::quote(at.to_string().as_bytes())),
+        ClusterRequest::Leave => "LEAVE".to_owned(),
+        ClusterRequest::MigrateSlots(migrations) => {
+            let slots = migrations.iter().map(|migration| migration.slots.to_string());
+            format!("MIGRATESLOTS {}", audit::quote(Vec::from_iter(slots).join(" ").as_bytes()))
+        }
+        ClusterRequest::TransferLeadership { to: Some(node) } => format!("TRANSFER {node}"),
+        ClusterRequest::TransferLeadership { to: None } => "TRANSFER".to_owned(),
+        ClusterRequest::HandOverPrimary { node, .. } => format!("FAILOVER {node}"),
+        ClusterRequest::Identify
+        | ClusterRequest::IsMember { .. }
+        | ClusterRequest::Status
+        | ClusterRequest::ForwardClient { .. } => return None,
+    })
+}

@@ -1,0 +1,184 @@
+//! Who may join, leave or change a failover group: by its password, and by `cluster-secret`.
+
+use std::{fs, sync::Arc};
+
+use eagle_node::acl::password::PasswordHash;
+use eagle_tests::{
+    ports::free_port,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+};
+use tempfile::TempDir;
+
+use super::fixture::{LONG_TIMEOUT, TestGroup};
+
+/// A group without a secret, whose nodes have these options.
+fn form(options: &str, login: &'static str) -> TestGroup {
+    let options = Vec::from_iter(LONG_TIMEOUT.into_iter().chain(options.split(' ')));
+    let mut group = TestGroup::new(&options, None);
+    (group.secret, group.network.login) = ("", Some(login));
+    (0..3).for_each(|node| group.start(node));
+    group.wait_for_replicas(2);
+    group.wait_for_voters();
+    group
+}
+
+/// Starts a witness that tries to join through a node.
+fn start_witness(group: &TestGroup, seed: usize, options: &str) -> ServerProcess {
+    let (seed, dir) = (group.network.nodes[seed], Arc::new(TempDir::new().expect("a directory")));
+    let line = format!(
+        "--shards 1 --failover-group main --cluster-witness yes --cluster-join {seed} {options}"
+    );
+    let args = Vec::from_iter(line.split_whitespace());
+    ServerProcess::spawn_at(&eagledb_path(), &dir, free_port(), &[], &args)
+}
+
+#[track_caller]
+fn assert_refused(group: &TestGroup, seed: usize, options: &str, reason: &str) {
+    let node = start_witness(group, seed, options);
+    assert!(node.wait_for_log(&format!("has failed: the node there {reason}")), "{}", node.log());
+    assert!(!group.status(seed).contains(&format!(":{}", node.port())));
+}
+
+#[track_caller]
+fn assert_joins(group: &TestGroup, seed: usize, options: &str) -> ServerProcess {
+    let node = start_witness(group, seed, options);
+    let address = format!(":{}", node.port());
+    group.wait_for("the join", || group.status(seed).contains(&address).then_some(()));
+    node
+}
+
+/// Runs `eagle-node cluster` for the node with this client port.
+fn run_tool(action: &str, port: u16, options: &str) -> (i32, String) {
+    let line = format!("cluster {action} --port {port} {options}");
+    run_eagledb(&Vec::from_iter(line.split_whitespace()))
+}
+
+const NEEDS_PASSWORD: &str = "has no cluster-secret, and needs the current password";
+
+#[test]
+fn only_the_password_of_an_admin_admits_a_node_or_a_subcommand() {
+    let group = form("--requirepass pw --user app on >app ~* +@all -@admin", "AUTH default pw");
+    let hash = PasswordHash::from_password(b"pw");
+    for options in [
+        "",
+        "--requirepass other",
+        "--user own on >own ~* +@all",
+        "--masteruser app --masterauth app",
+        "--cluster-secret pw",
+        &format!("--user default on #{hash} ~* +@all"),
+        &format!("--requirepass {hash}"),
+    ] {
+        assert_refused(&group, 0, options, NEEDS_PASSWORD);
+    }
+    let witness = assert_joins(&group, 0, "--masterauth pw");
+    group.wait_for("its users", || (run_tool("status", witness.port(), "").0 == 2).then_some(()));
+    for options in ["", "-a other", "--user app -a app"] {
+        let (code, text) = run_tool("leave", witness.port(), options);
+        assert!(code == 2 && text.contains(NEEDS_PASSWORD), "{text}");
+    }
+    group.wait_for("the leave", || {
+        (run_tool("leave", witness.port(), "-a pw").0 == 0).then_some(())
+    });
+
+    let is_logged = |log: String, user: &str, rest: &str| {
+        log.lines().any(|line| line.contains(&format!("audit user={user} ")) && line.contains(rest))
+    };
+    group.wait_for("the audit lines", || {
+        let by_port = "via=cluster-port outcome=ok action=";
+        (is_logged(group.log(0), "(none)", "via=cluster-port outcome=denied error=WRONGPASS")
+            && is_logged(group.log(0), "default", &format!("{by_port}\"JOIN "))
+            && is_logged(witness.log(), "default", &format!("{by_port}\"LEAVE\"")))
+        .then_some(())
+    });
+}
+
+#[test]
+fn a_password_in_the_acl_file_forms_and_protects_a_group() {
+    // The default user is open, but may only ping.
+    let dir = TempDir::new().expect("a directory");
+    let path = dir.path().join("users.acl");
+    let users = "user default on nopass +ping\r\nuser ops on >pw ~* &* +@all\r\n";
+    fs::write(&path, users).expect("a file");
+    let group = form(&format!("--aclfile {}", path.display()), "AUTH ops pw");
+    assert_refused(&group, 0, "", NEEDS_PASSWORD);
+    let options = format!("--failover-group main --aclfile {}", path.display());
+    assert_eq!(run_tool("status", group.network.nodes[0].port(), &options).0, 0);
+}
+
+#[test]
+fn members_need_no_password_and_an_old_one_admits_nobody() {
+    let mut group = form("--requirepass old --user ops on >pw ~* &* +@all", "AUTH ops pw");
+    let primary = group.wait_for_replicas(2);
+    let [next, absent] = [1, 2].map(|distance| (primary + distance) % 3);
+    // It misses the change, and has no valid password when it returns.
+    group.stop(absent, "KILL");
+    for change in ["CONFIG SET requirepass new", "ACL SETUSER ops resetpass >pw2"] {
+        assert_eq!(group.call(primary, change), "OK");
+    }
+    group.network.login = Some("AUTH ops pw2");
+    group.start(absent);
+    group.wait_for_replicas(2);
+    group.fail_over([primary, next], "AUTH ops pw2");
+    group.wait_for_replicas(2);
+    assert_eq!(group.on_primary("SET key value"), (next, "OK".to_owned()));
+    group.wait_for_reply(absent, "GET key", "value");
+    assert_refused(&group, absent, "--requirepass old", NEEDS_PASSWORD);
+    assert_joins(&group, absent, "--requirepass new");
+}
+
+#[test]
+fn a_node_that_is_behind_takes_no_change_for_a_password_that_may_be_old() {
+    let mut group = form("--requirepass old", "AUTH default old");
+    let primary = group.wait_for_replicas(2);
+    let [other, stale] = [1, 2].map(|distance| (primary + distance) % 3);
+    group.stop(stale, "KILL");
+    assert_eq!(group.call(primary, "CONFIG SET requirepass new"), "OK");
+    [primary, other].into_iter().for_each(|node| group.stop(node, "KILL"));
+    group.start(stale);
+    let port = group.network.nodes[stale].port();
+    let (code, text) = run_tool("leave", port, "-a old");
+    assert!(code == 1 && text.contains("has not caught up"), "{text}");
+    let hash = PasswordHash::from_password(b"old").to_string();
+    let status = run_tool("status --json", port, "-a old").1;
+    assert!(status.contains("\"topology\"") && !status.contains(&hash), "{status}");
+}
+
+#[test]
+fn the_secret_is_added_and_changed_node_by_node() {
+    let mut group = form("--requirepass pw", "AUTH default pw");
+    for node in 0..3 {
+        assert_eq!(group.call(node, "CONFIG SET cluster-secret first"), "OK");
+        assert_eq!(group.on_primary(&format!("SET added {node}")).1, "OK");
+    }
+    group.secret = "first";
+    assert_refused(&group, 0, "--requirepass pw", "has another cluster-secret");
+    // In a rolling restart, the nodes have different secrets.
+    group.secret = "second";
+    for node in 0..3 {
+        group.stop(node, "TERM");
+        group.start(node);
+        group.wait_for_replicas(2);
+    }
+    assert_eq!(group.on_primary("GET added").1, "2");
+    assert_refused(&group, 0, "--cluster-secret first", "has another cluster-secret");
+    assert_joins(&group, 0, "--cluster-secret second");
+}
+
+#[test]
+fn a_removed_node_learns_of_it_without_the_password() {
+    let group = form("--requirepass old --user ops on >pw ~* &* +@all", "AUTH ops pw");
+    let mut witness = assert_joins(&group, 0, "--requirepass old");
+    assert!(witness.wait_for_log("is now in a cluster of 4 nodes"));
+    let (dir, port) = (witness.dir_handle(), witness.port());
+    let status = run_tool("status --json", port, "-a old").1;
+    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    ServerProcess::kill_all([&mut witness]);
+    let forget = format!("CLUSTER FORGET {}", status["node"].as_str().expect("an ID"));
+    for change in [&forget, "CONFIG SET requirepass new"] {
+        group.wait_for_reply(0, change, "OK");
+    }
+    let args = "--shards 1 --failover-group main --cluster-witness yes --requirepass old";
+    let args = Vec::from_iter(args.split(' '));
+    let witness = ServerProcess::spawn_at(&eagledb_path(), &dir, port, &[], &args);
+    assert!(witness.wait_for_log("is now in a cluster of 1 nodes"), "{}", witness.log());
+}
