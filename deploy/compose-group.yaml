@@ -1,5 +1,5 @@
 # A failover group of three servers on one machine. See manual/failover-groups.md.
-#   export REDIS_PASSWORD=... EAGLE_SECRET=...
+#   export REDIS_PASSWORD=...
 #   docker compose --file deploy/compose-group.yaml up --detach --wait
 # Other services of this file reach the primary at eagledb:6380, or ask the Sentinels a, b and c at
 # port 26379 for "main". On the host, each of the ports 6379, 6380 and 6381 leads to the primary.
@@ -14,7 +14,8 @@ x-node: &node
     --sentinel-port 26379 --primary-port 6380 --maxmemory 1gb
   environment:
     REDIS_PASSWORD: ${REDIS_PASSWORD:?set it to the password for clients}
-    EAGLE_CONF_CLUSTER_SECRET: ${EAGLE_SECRET:?set it to the secret that the nodes share}
+    # If it is set, a node needs it to join, and not the password.
+    EAGLE_CONF_CLUSTER_SECRET: ${EAGLE_SECRET:-}
   networks:
     default:
       aliases: [eagledb]

@@ -36,7 +36,7 @@ auth:
   # A Secret that you create. The default is the name of the objects.
   existingSecret: ""
   passwordKey: password
-  # The secret that the nodes of a group or cluster share.
+  # If the Secret has this key, a node of a group or cluster needs it to join, and not the password.
   clusterSecretKey: secret
 
 tls:

@@ -1,5 +1,5 @@
 # A cluster of three primaries, each with a replica. See deploy/manual/kubernetes.md.
-#   kubectl create secret generic eagledb-cluster --from-literal=password=... --from-literal=secret=...
+#   kubectl create secret generic eagledb-cluster --from-literal=password=...
 #   kubectl apply --filename deploy/kubernetes/cluster.yaml
 # generate.sh writes this file from the chart in deploy/helm.
 ---
@@ -160,7 +160,7 @@ spec:
               value: $(POD_NAMESPACE)/eagledb-cluster
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: {name: "eagledb-cluster", key: "secret"}
+                secretKeyRef: {name: "eagledb-cluster", key: "secret", optional: true}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
@@ -223,7 +223,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: eagledb-cluster-roles-9791024f
+  name: eagledb-cluster-roles-979da51d
   labels: {app.kubernetes.io/name: eagledb-cluster-roles}
 spec:
   backoffLimit: 20

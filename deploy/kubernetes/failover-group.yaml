@@ -1,5 +1,5 @@
 # A failover group of three nodes. See deploy/manual/kubernetes.md.
-#   kubectl create secret generic eagledb-group --from-literal=password=... --from-literal=secret=...
+#   kubectl create secret generic eagledb-group --from-literal=password=...
 #   kubectl apply --filename deploy/kubernetes/failover-group.yaml
 # generate.sh writes this file from the chart in deploy/helm.
 ---
@@ -159,7 +159,7 @@ spec:
               value: $(POD_NAMESPACE)/eagledb-group
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: {name: "eagledb-group", key: "secret"}
+                secretKeyRef: {name: "eagledb-group", key: "secret", optional: true}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}

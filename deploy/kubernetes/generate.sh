@@ -10,13 +10,12 @@ folder=${1-$here}
 
 # generate FILE NAME MODE TITLE
 generate() {
-  local keys=--from-literal=password=... objects
-  [ "$3" = standalone ] || keys+=' --from-literal=secret=...'
+  local objects
   objects=$("${EAGLE_HELM-helm}" template "$2" "$here/../helm" --namespace default \
     --set "mode=$3,scaleDownPolicy=true,config.shards=2" | sed '/^# Source: /d; /^ *$/d')
   cat >"$folder/$1" <<END
 # $4. See deploy/manual/kubernetes.md.
-#   kubectl create secret generic $2 $keys
+#   kubectl create secret generic $2 --from-literal=password=...
 #   kubectl apply --filename deploy/kubernetes/$1
 # generate.sh writes this file from the chart in deploy/helm.
 $objects

@@ -7,7 +7,7 @@ set -uo pipefail
 
 checks=(readme manual io_uring volume_owner compose compose_group memory_refusal memory_group)
 (($# == 0)) || checks=("$@")
-export REDIS_PASSWORD=PASSWORD EAGLE_SECRET=secret-of-the-test-group
+export REDIS_PASSWORD=PASSWORD
 
 # Only this reaches the host, unless a check fails.
 passed() { echo "ok: $*" >&3; }

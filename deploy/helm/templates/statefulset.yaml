@@ -97,9 +97,11 @@ spec:
               value: $(POD_NAMESPACE)/{{ $name }}
             {{- end }}
             {{- if $hasPeers }}
+            {{- /* In these releases, the password does not protect the cluster port. */}}
+            {{- $needsSecret := regexMatch "^v?0[.][1-4]([.-]|$)" (toString .Values.image.tag) }}
             - name: EAGLE_CONF_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: {name: {{ include "eagledb.authSecret" . }}, key: {{ quote .Values.auth.clusterSecretKey }}}
+                secretKeyRef: {name: {{ include "eagledb.authSecret" . }}, key: {{ quote .Values.auth.clusterSecretKey }}, optional: {{ not $needsSecret }}}
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}

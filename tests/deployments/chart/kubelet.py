@@ -277,7 +277,10 @@ class Pod:
             if "value" in variable:
                 value = expand(variable["value"], variables)
             elif source := variable["valueFrom"].get("secretKeyRef"):
-                value = self.kubelet.secret(source["name"])[source["key"]]
+                secret = self.kubelet.secret(source["name"])
+                if source.get("optional") and source["key"] not in secret:
+                    continue
+                value = secret[source["key"]]
             else:
                 value = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             variables[variable["name"]] = value

@@ -32,7 +32,7 @@ class Release:
         certificate, key = (Path(f"{path}.{suffix}").read_text() for suffix in ("crt", "key"))
         files = {"tls.crt": certificate, "tls.key": key, "ca.crt": certificate}
         self.create("secrets", "certificate", stringData=files)
-        self.create("secrets", name, stringData={"password": PASSWORD, "secret": "of the nodes"})
+        self.create("secrets", name, stringData={"password": PASSWORD})
         self.application = Application(self)
 
     def create(self, kind, name, **fields):

@@ -34,18 +34,19 @@ pub(super) fn assert_forms_group(arguments: &[&str]) {
 
 #[test]
 #[ignore = "needs Docker Compose"]
-fn the_compose_file_demands_its_secrets_and_forms_a_group() {
+fn the_compose_file_demands_a_password_and_forms_a_group() {
     // Each service has its own volume, and publishes its `primary-port` only on loopback.
     let compose = oracles::docker_compose();
-    let config = |secret: &str| {
+    let config = |password: &str, secret: &str| {
         let mut command = Command::new(&compose);
         command.arg("--file").arg(deploy().join("compose-group.yaml"));
-        command.envs([("REDIS_PASSWORD", "password"), ("EAGLE_SECRET", secret)]);
+        command.envs([("REDIS_PASSWORD", password), ("EAGLE_SECRET", secret)]);
         command.args(["config", "--format", "json"]).output().expect("it runs")
     };
-    let refused = config("");
-    assert!(!refused.status.success() && output_text(&refused).contains("EAGLE_SECRET"));
-    let project: Json = serde_json::from_slice(&config("secret").stdout).expect("JSON");
+    let refused = config("", "secret");
+    assert!(config("password", "").status.success());
+    assert!(!refused.status.success() && output_text(&refused).contains("REDIS_PASSWORD"));
+    let project: Json = serde_json::from_slice(&config("password", "secret").stdout).expect("JSON");
     let command = &project["services"]["a"]["command"];
     for name in ["a", "b", "c"] {
         let service = &project["services"][name];
