@@ -71,7 +71,7 @@ made() {
 put_documents() {
   local page
   for page in "$top"/{,eagle-node/,eagle-pmem/,deploy/,bench/}README.md "$top"/{deploy/manual,bench/results,tests}/*.md \
-    "$top"/deploy/manual/*.{png,svg} "$top"/deploy/{eagledb.conf,LICENSE} "$top"/.github/{,*/}*.md; do
+    "$top"/deploy/manual/*.{png,svg} "$top"/deploy/{CHANGELOG.md,eagledb.conf,LICENSE} "$top"/.github/{,*/}*.md; do
     put 644 "$page" "$1/${page#"$top"/}"
   done
   put 644 "$top/deploy/debian/copyright" "$1/copyright"
