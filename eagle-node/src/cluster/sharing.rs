@@ -244,13 +244,6 @@ fn is_defined(user: &AclUser) -> bool {
         || user.config_line() != AclUser::unrestricted(DEFAULT_USER, 0).config_line()
 }
 
-/// Whether nodes with this node's users accept its credentials, if they do not know its key.
-fn can_log_in_to_nodes(config: &Config) -> bool {
-    let [name, password] = config.node_credentials();
-    let user = config.acl.user(if name.is_empty() { DEFAULT_USER } else { name });
-    config.cluster.node_password().is_some() || user.is_some_and(|it| it.accepts_password(password))
-}
-
 impl UserSharing {
     /// Copies the users that have changed in the topology into the configuration.
     pub(super) fn adopt(
@@ -302,16 +295,6 @@ impl UserSharing {
             acl.set_provisional(config.acl.default_user().is_provisional);
             Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
         });
-        if !topology.has_all_public_keys()
-            && can_log_in_to_nodes(&config)
-            && !can_log_in_to_nodes(&shared.config().1)
-        {
-            tracing::error!(
-                "The password with which nodes log in to each other has changed. Until the \
-                 upgrade is finalized, replication needs the new one in requirepass or masterauth \
-                 of each node"
-            );
-        }
     }
 
     /// The entry that shares the users of this node's configuration, if one is needed. Only the

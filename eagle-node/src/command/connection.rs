@@ -116,7 +116,7 @@ fn authenticate(
     // A signature cannot be guessed, and the guesses of others must not lock a replica out.
     if user == NODE_USER
         && let Some(view) = core.shared().cluster.view()
-        && view.topology.accepts_node_login(view.me, password)
+        && view.accepts_node_login(password)
     {
         call.session.log_in(&Arc::new(AclUser::unrestricted(user, u64::MAX)));
         return Ok(());

@@ -56,6 +56,19 @@ impl NodeKey {
     pub(crate) fn login_password(&self, me: NodeId, target: NodeId) -> String {
         format!("{me}:{}", self.sign(&login_message(target)))
     }
+
+    /// Whether this is the [`Self::login_password`] of a node with a known key, for `target`.
+    pub(crate) fn is_login_password<'k>(
+        password: &[u8],
+        target: NodeId,
+        key_of: impl FnOnce(NodeId) -> Option<&'k NodePublicKey>,
+    ) -> bool {
+        let parts = str::from_utf8(password).ok().and_then(|text| text.split_once(':'));
+        parts.is_some_and(|(node, signature)| {
+            let key = node.parse().ok().and_then(key_of);
+            key.is_some_and(|key| key.has_signed(&login_message(target), signature))
+        })
+    }
 }
 
 impl fmt::Debug for NodeKey {
@@ -94,15 +107,6 @@ impl Topology {
     /// Whether a node with this key was removed recently.
     pub(crate) fn is_former_member(&self, node: NodeId, key: &NodePublicKey) -> bool {
         self.former_members.iter().any(|(id, known)| (*id, known) == (node, key))
-    }
-
-    /// Whether this is a member's [`NodeKey::login_password`] for the node `me`.
-    pub(crate) fn accepts_node_login(&self, me: NodeId, password: &[u8]) -> bool {
-        let parts = str::from_utf8(password).ok().and_then(|text| text.split_once(':'));
-        parts.is_some_and(|(node, signature)| {
-            let key = node.parse().ok().and_then(|node| self.public_key_of(node));
-            key.is_some_and(|key| key.has_signed(&login_message(me), signature))
-        })
     }
 
     /// Remembers the key of a node that is being removed. It may still have to vote, and must be

@@ -251,6 +251,14 @@ impl BusAdmission {
         }
     }
 
+    /// The key that a member is using, if the topology has none for it.
+    pub(crate) fn key_in_use(&self, node: NodeId, now: Instant) -> Option<NodePublicKey> {
+        let keys = self.keys_in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        keys.get(&node)
+            .filter(|(_, used)| now - *used < KEY_IN_USE_PERIOD)
+            .map(|(key, _)| key.clone())
+    }
+
     /// Records that a peer acts as a keyless member. Returns false if another one does.
     fn claim_id(&self, node: NodeId, key: Option<&NodePublicKey>, now: Instant) -> bool {
         let mut keys = self.keys_in_use.lock().unwrap_or_else(PoisonError::into_inner);
@@ -371,8 +379,10 @@ mod tests {
         let topology =
             Arc::clone(&admission(FeatureVersion::NEWEST, &[]).members().unwrap().topology);
         let accepts = |seed, from, to| {
-            topology
-                .accepts_node_login(id(1), key(seed).login_password(id(from), id(to)).as_bytes())
+            let password = key(seed).login_password(id(from), id(to));
+            NodeKey::is_login_password(password.as_bytes(), id(1), |node| {
+                topology.public_key_of(node)
+            })
         };
         assert!(accepts(2, 2, 1) && !accepts(2, 2, 3) && !accepts(4, 4, 1) && !accepts(4, 2, 1));
     }

@@ -8,6 +8,7 @@
 use std::{
     collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -105,7 +106,9 @@ impl ClusterThread {
             self.control_plane.on_peer_alive(cluster, node, from);
         }
         // The times and offsets of a link can wait for the next refresh.
-        let flags = |link: &NodeLink| (link.is_up, link.no_failover, link.is_unhealthy);
+        let flags = |link: &NodeLink| {
+            (link.is_up, link.no_failover, link.is_unhealthy, link.public_key.is_some())
+        };
         let published =
             self.shared.cluster.view().and_then(|view| view.links.get(&node).map(flags));
         let current = self.control_plane.topology().node(node).map(|it| flags(&self.link_to(it)));
@@ -126,6 +129,7 @@ impl ClusterThread {
             replication_offset: status.replication_offset,
             is_unhealthy: status.health != ServiceHealth::Healthy,
             last_seen_unix_ms: silence_ms.map_or(0, |ms| now_ms.saturating_sub(ms)),
+            public_key: self.bus.admission.key_in_use(node.id, Instant::now()),
             ..NodeLink::default()
         };
         if let Some(outgoing) = self.links.status(&bus_address_of(node)) {

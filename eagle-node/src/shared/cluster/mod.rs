@@ -24,7 +24,7 @@ use eagle_shard::slot::SlotBits;
 
 use self::{migration::SlotMigrations, traffic::BusTraffic};
 use super::published::RcuCell;
-use crate::topology::{NodeId, NodeKey, Topology, TopologyProposal};
+use crate::topology::{NodeId, NodeKey, NodePublicKey, Topology, TopologyProposal};
 
 /// The published cluster state. [`Default`]: the node is not in a cluster.
 #[derive(Debug)]
@@ -72,6 +72,15 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
+    /// Whether this is a member's [`NodeKey::login_password`] for this node.
+    pub(crate) fn accepts_node_login(&self, password: &[u8]) -> bool {
+        NodeKey::is_login_password(password, self.me, |node| self.public_key_of(node))
+    }
+
+    fn public_key_of(&self, node: NodeId) -> Option<&NodePublicKey> {
+        self.topology.public_key_of(node).or_else(|| self.links.get(&node)?.public_key.as_ref())
+    }
+
     /// See [`Topology::is_fault_tolerant`].
     pub(crate) fn is_fault_tolerant(&self) -> bool {
         let is_up = |node| self.links.get(&node).is_none_or(|link| link.is_up);
@@ -137,6 +146,8 @@ pub struct NodeLink {
     pub is_unhealthy: bool,
     /// Its replication offset at its last heartbeat, if its group has replicas.
     pub replication_offset: u64,
+    /// The key that it uses on the cluster port, while the topology has none for it.
+    pub public_key: Option<NodePublicKey>,
 }
 
 impl NodeLink {
@@ -181,11 +192,11 @@ impl ClusterState {
         self.view.load().clone()
     }
 
-    /// The password with which this node logs in to another member's client port. `None` until
-    /// the topology has its key.
+    /// The password with which this node logs in to another member's client port. `None` if that
+    /// one may run 0.4.0.
     pub(crate) fn login_password(&self, target: NodeId) -> Option<String> {
         let (view, key) = (self.view()?, self.node_key.get()?);
-        view.topology.public_key_of(view.me).map(|_| key.login_password(view.me, target))
+        view.public_key_of(target).map(|_| key.login_password(view.me, target))
     }
 
     /// Increases with each publication.

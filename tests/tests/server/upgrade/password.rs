@@ -39,13 +39,14 @@ fn assert_stays_outside(nodes: &TestDeployment, program: &Path) {
 /// Changes the group while a client writes. No acknowledged write may be lost.
 fn under_writes(nodes: &mut TestDeployment, change: impl FnOnce(&mut TestDeployment)) {
     let (network, acknowledged) = (&nodes.network.clone(), &AtomicI64::new(0));
+    let key = &format!("steady:{}", fastrand::u64(..));
     let count = || acknowledged.load(Ordering::Relaxed);
     thread::scope(|scope| {
         // The sender is dropped by a panic too.
         let (_running, is_running) = mpsc::channel::<()>();
         scope.spawn(move || {
             while is_running.try_recv() == Err(TryRecvError::Empty) {
-                let reply = call_any(network, &format!("SADD steady {}", count()));
+                let reply = call_any(network, &format!("SADD {key} {}", count()));
                 acknowledged.fetch_add(i64::from(reply.is_some()), Ordering::Relaxed);
                 thread::sleep(Duration::from_millis(2));
             }
@@ -55,9 +56,17 @@ fn under_writes(nodes: &mut TestDeployment, change: impl FnOnce(&mut TestDeploym
         wait_until("writes succeed", || count() > before);
     });
     for node in nodes.nodes() {
-        let len = || nodes.call(node, "SCARD steady").parse::<i64>();
+        let len = || nodes.call(node, &format!("SCARD {key}")).parse::<i64>();
         wait_until("the node has all writes", || len().is_ok_and(|len| len >= count()));
     }
+}
+
+/// Replication goes on, although the nodes' configuration has an older password.
+fn change_password(nodes: &mut TestDeployment, login: &'static str) {
+    assert_eq!(nodes.call(0, &login.replace("AUTH", "CONFIG SET requirepass")), "OK");
+    nodes.network.login = Some(login);
+    let primary = nodes.nodes().find(|node| nodes.is_primary(*node)).expect("a primary");
+    under_writes(nodes, |nodes| nodes.restart(primary, "TERM", &eagledb_path()));
 }
 
 fn upgrade(old: &Path) {
@@ -75,7 +84,10 @@ fn upgrade(old: &Path) {
         [old, new].into_iter().for_each(|program| nodes.restart(1, "TERM", program));
         let refusal = nodes.call(0, "CONFIG SET cluster-secret secret");
         assert!(refusal.contains("eagle-node upgrade finalize"), "{refusal}");
-
+    });
+    change_password(&mut nodes, "AUTH new");
+    under_writes(&mut nodes, |nodes| {
+        nodes.password = "new";
         nodes.finalize(0, 0, "feature version");
         nodes.await_feature_version(FeatureVersion::NEWEST);
         assert_stays_outside(nodes, old);
@@ -83,11 +95,7 @@ fn upgrade(old: &Path) {
             nodes.tool(0, ["cluster", "status", "--json"]).1.matches("public_key").count() == 3
         });
     });
-    // Replication no longer depends on the password.
-    assert_eq!(nodes.call(0, "CONFIG SET requirepass new"), "OK");
-    nodes.network.login = Some("AUTH new");
-    let primary = nodes.nodes().find(|node| nodes.is_primary(*node)).expect("a primary");
-    under_writes(&mut nodes, |nodes| nodes.restart(primary, "TERM", new));
+    change_password(&mut nodes, "AUTH newer");
 }
 
 #[test]
