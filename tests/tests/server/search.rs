@@ -205,3 +205,30 @@ fn a_search_in_a_cluster_finds_all_documents() {
     assert_eq!(wait_for_success(&mut cluster.connect(2), &["FT.DROPINDEX", "books", "DD"]), ok);
     assert_eq!(cluster.key_counts(), [0; 4]);
 }
+
+#[test]
+fn all_nodes_read_a_query_in_the_dialect_of_its_coordinator() {
+    // One node has another default dialect. The text has an operand that dialect 1 lacks.
+    let cluster = TestCluster::start(3, &["--pool", "none", "--shards", "1"]);
+    cluster.create(3);
+    cluster.connect(2).run_pipeline(["CONFIG SET search-default-dialect 2"]);
+    let mut client = ClusterClient::new(cluster.port(0));
+    for args in [&CREATE[..], &NO_TIMEOUT] {
+        wait_for_success(&mut cluster.connect(0), args);
+    }
+    for number in 0..30 {
+        let (key, kind) = (format!("book:{number}"), ["ida", "tom"][number % 2]);
+        client.request(&["HSET", &key, "title", "receipt", "kind", kind]);
+    }
+    let query = "@kind:{ida} invoice|receipt|w'x'";
+    for (node, expected) in [(0, 15), (2, 30)] {
+        let mut conn = cluster.connect(node);
+        let mut call = |args: &[&str]| match wait_for_success(&mut conn, args) {
+            RespValue::Array(results) => results,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(call(&["FT.SEARCH", "books", query])[0], RespValue::Integer(expected));
+        let rows = call(&["FT.AGGREGATE", "books", query, "LOAD", "1", "@kind"]);
+        assert_eq!(rows.len() as i64, 1 + expected, "node {node}");
+    }
+}

@@ -19,7 +19,8 @@
 //!
 //! Nodes of different releases exchange these commands, so the encoding must not change. A
 //! coordinator that wants references puts `PARAMS 2 #spare n` after the query of `find` or
-//! `count`. Earlier releases ignore that parameter, and send all fields.
+//! `count`. Earlier releases ignore that parameter, and send all fields. `PARAMS 2 #dialect n`
+//! follows, also in `fetch`, if the query has the coordinator's default dialect.
 //!
 //! The *coordinator* runs a search for a client. A *task* is a shard's part of it, and runs in
 //! *slices*, steps of bounded work. *Term statistics* are the document counts that scoring needs
@@ -40,7 +41,7 @@ use crate::search::{
     error::SearchError,
     query::{
         matcher::TermStats,
-        request::{FieldLoading, RequestOutput, SearchRequest},
+        request::{DIALECT_MARKER, FieldLoading, RequestOutput, SearchRequest},
     },
     schema::catalog::IndexCatalog,
 };
@@ -111,14 +112,21 @@ impl ParsedSearch {
         Arc::new(Self { command, catalog, request })
     }
 
-    /// The command for another node.
+    /// The command for another node, with these arguments after its query.
+    fn command_with(&self, marker: &[&[u8]]) -> OwnedArgs {
+        let (args, dialect) = (self.command.as_args(), [b'0' + self.request.dialect]);
+        let head = args.iter().take(FIRST_OPTION).chain(marker.iter().copied());
+        let dialect = DIALECT_MARKER.into_iter().chain([&dialect[..]]);
+        let head = head.chain(dialect.filter(|_| self.request.has_local_dialect));
+        head.chain(args.iter().skip(FIRST_OPTION)).collect()
+    }
+
+    /// The command that starts the search on another node.
     fn encode(&self) -> OwnedArgs {
         let FieldLoading::Deferred { spare } = self.request.loading else {
-            return self.command.clone();
+            return self.command_with(&[]);
         };
-        let (args, spare) = (self.command.as_args(), spare.to_string());
-        let head = args.iter().take(FIRST_OPTION).chain(DEFERRED_MARKER);
-        head.chain([spare.as_bytes()]).chain(args.iter().skip(FIRST_OPTION)).collect()
+        self.command_with(&[&DEFERRED_MARKER[..], &[spare.to_string().as_bytes()]].concat())
     }
 
     fn decode(command: OwnedArgs, catalog: &Arc<IndexCatalog>) -> Result<Self, SearchError> {
@@ -226,7 +234,9 @@ impl ShardRequest {
             Self::NextSlice(task) => fixed(&[b"more", &digits(*task)]),
             Self::FinishEarly(task) => fixed(&[b"last", &digits(*task)]),
             Self::Cancel(task) => fixed(&[b"cancel", &digits(*task)]),
-            Self::Fetch(it) => command(&[b"fetch", it.references()], it.search.command.as_args()),
+            Self::Fetch(it) => {
+                command(&[b"fetch", it.references()], it.search.command_with(&[]).as_args())
+            }
             Self::Labels(it) => command(&[b"labels", &it.from], it.command.as_args()),
             Self::IndexStats(index) => fixed(&[b"facts", index]),
             Self::Tags { index, field, from } if from.is_empty() => fixed(&[b"tags", index, field]),
@@ -381,12 +391,15 @@ mod tests {
             terms,
         };
         for (request, line) in [
-            (ShardRequest::Search(Arc::clone(&search)), "#search find ft.search i sea"),
+            (
+                ShardRequest::Search(Arc::clone(&search)),
+                "#search find ft.search i sea PARAMS 2 #dialect 1",
+            ),
             (
                 ShardRequest::Fetch(DocumentRequest::new(&search, b"r")),
-                "#search fetch r ft.search i sea",
+                "#search fetch r ft.search i sea PARAMS 2 #dialect 1",
             ),
-            (ShardRequest::CountTerms(search), "#search count ft.search i sea"),
+            (ShardRequest::CountTerms(search), "#search count ft.search i sea PARAMS 2 #dialect 1"),
             (ShardRequest::NextSlice(3), "#search more 3"),
             (ShardRequest::FinishEarly(3), "#search last 3"),
             (ShardRequest::Cancel(3), "#search cancel 3"),

@@ -13,7 +13,8 @@
 //!
 //! It is an operator-precedence parser with an explicit stack, so deep nesting needs no recursion.
 //! Dialect 1 has other precedences than the later ones ([`PendingOperator::ends_before`]), and
-//! fewer kinds of operands.
+//! fewer kinds of operands. A request without `DIALECT` may use all kinds. The text never selects
+//! the precedences, because a part of it may come from an application's user.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -54,7 +55,7 @@ pub(super) struct ParseContext<'a> {
     pub(super) definition: &'a IndexDefinition,
     pub(super) parameters: &'a [(&'a [u8], &'a [u8])],
     pub(super) dialect: u8,
-    /// The request names no dialect. So if dialect 1 lacks its syntax, dialect 2 applies.
+    /// The request names no dialect. So it may have the operands that dialect 1 lacks.
     pub(super) is_default_dialect: bool,
     /// `VERBATIM`: no expansion to stems, phonetic codes or synonyms.
     pub(super) is_verbatim: bool,
@@ -73,8 +74,6 @@ struct QueryParser<'a> {
     at: usize,
     ctx: &'a ParseContext<'a>,
     is_dialect_1: bool,
-    /// The query has syntax that dialect 1 lacks.
-    needs_dialect_2: bool,
     operators: Vec<PendingOperator>,
     scope: FieldScope,
     parameters: AHashMap<&'a [u8], &'a [u8]>,
@@ -124,13 +123,7 @@ struct ParsedOperand {
 
 /// Parses a query.
 pub(super) fn parse(text: &[u8], ctx: &ParseContext<'_>) -> Result<SearchQuery, QueryError> {
-    let parsed = QueryParser::new(text, ctx, ctx.dialect).query();
-    if parsed.is_ok() || ctx.dialect > 1 || !ctx.is_default_dialect {
-        return parsed;
-    }
-    let mut parser = QueryParser::new(text, ctx, 2);
-    let upgraded = parser.query();
-    if parser.needs_dialect_2 { upgraded } else { parsed }
+    QueryParser::new(text, ctx).query()
 }
 
 impl PendingOperator {
@@ -206,13 +199,12 @@ impl ParsedOperand {
 }
 
 impl<'a> QueryParser<'a> {
-    fn new(text: &'a [u8], ctx: &'a ParseContext<'a>, dialect: u8) -> Self {
+    fn new(text: &'a [u8], ctx: &'a ParseContext<'a>) -> Self {
         Self {
             text,
             at: 0,
             ctx,
-            is_dialect_1: dialect == 1,
-            needs_dialect_2: false,
+            is_dialect_1: ctx.dialect == 1,
             operators: Vec::new(),
             scope: ctx.scope.clone(),
             parameters: ctx.parameters.iter().copied().collect(),
@@ -246,10 +238,17 @@ impl<'a> QueryParser<'a> {
         Ok(query)
     }
 
-    /// Notes that dialect 1 lacks the syntax at the current position, and fails in that dialect.
-    fn require_dialect_2(&mut self) -> Result<(), QueryError> {
-        self.needs_dialect_2 = true;
-        if self.is_dialect_1 { Err(self.syntax_error(Some(SyntaxHint::Dialect2))) } else { Ok(()) }
+    /// Whether the operands that dialect 1 lacks are allowed.
+    fn has_newer_operands(&self) -> bool {
+        !self.is_dialect_1 || self.ctx.is_default_dialect
+    }
+
+    /// Fails unless they are, because the operand at the current position is one of them.
+    fn require_newer_operands(&self) -> Result<(), QueryError> {
+        match self.has_newer_operands() {
+            true => Ok(()),
+            false => Err(self.syntax_error(Some(SyntaxHint::Dialect2))),
+        }
     }
 
     /// Parses up to the end of the text or to `KNN`. `None` if there are only stop words.

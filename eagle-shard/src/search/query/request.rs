@@ -36,6 +36,9 @@ use crate::{
 /// query of `FT.HYBRID`. Unlike a new option, they are no error on nodes of earlier releases.
 pub(crate) const PROFILE_MARKER: [&[u8]; 4] = [b"PARAMS", b"2", b"#profile", b"1"];
 pub(crate) const HYBRID_MARKER: [&[u8]; 4] = [b"PARAMS", b"2", b"#hybrid", b"1"];
+/// Likewise the arguments before the coordinator's default dialect. Another node may have another
+/// one, and would then read a query without `DIALECT` differently.
+pub(crate) const DIALECT_MARKER: [&[u8]; 3] = [b"PARAMS", b"2", b"#dialect"];
 
 /// The default and the valid values of `BM25STD_TANH_FACTOR`.
 const DEFAULT_TANH_FACTOR: u32 = 4;
@@ -48,6 +51,8 @@ pub(crate) struct SearchRequest {
     pub(crate) query: SearchQuery,
     /// From 1 to 4. Beyond 2, it only changes the values of JSON paths in results.
     pub(crate) dialect: u8,
+    /// The arguments do not determine the dialect, so it is this node's default.
+    pub(crate) has_local_dialect: bool,
     pub(crate) scorer: ScorerKind,
     /// What `BM25STD.TANH` divides scores by.
     pub(crate) tanh_factor: u32,
@@ -142,6 +147,15 @@ impl<'a> CommonOptions<'a> {
         definition
     }
 
+    /// The dialect that the client or the coordinator has named.
+    fn named_dialect(&self) -> Option<u8> {
+        let of_coordinator = self.parameters.iter().find_map(|(name, value)| match value {
+            [digit @ b'1'..=b'4'] if *name == DIALECT_MARKER[2] => Some(digit - b'0'),
+            _ => None,
+        });
+        self.dialect.or(of_coordinator)
+    }
+
     /// Parses one option with its values. Returns whether it was a common option.
     fn parse_option(
         &mut self,
@@ -223,7 +237,7 @@ impl<'a> CommonOptions<'a> {
         let context = ParseContext {
             definition,
             parameters: &self.parameters,
-            dialect: self.dialect.unwrap_or_else(|| settings.default_dialect()),
+            dialect: self.named_dialect().unwrap_or_else(|| settings.default_dialect()),
             is_default_dialect: self.dialect.is_none(),
             is_verbatim: self.is_verbatim,
             keeps_stop_words: self.keeps_stop_words,
@@ -409,7 +423,8 @@ impl SearchRequest {
         Ok(Self {
             query: parsed_query,
             definition,
-            dialect: common.dialect.unwrap_or_else(|| settings.default_dialect()),
+            dialect: common.named_dialect().unwrap_or_else(|| settings.default_dialect()),
+            has_local_dialect: common.named_dialect().is_none(),
             scorer: common
                 .scorer
                 .map_or_else(|| parse_scorer(settings.default_scorer().as_bytes()), Ok)?,

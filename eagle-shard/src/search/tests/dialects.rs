@@ -46,6 +46,8 @@ fn parameters_need_no_dialect() {
     assert!(fixture.keys(&format!("{query} DIALECT 1")).starts_with("-Syntax error"));
     let count = "FT.AGGREGATE i @owner:{ida}^invoice|receipt GROUPBY 0 REDUCE COUNT 0 AS n";
     assert_eq!(fixture.plain(count), ":1 n 2");
+    assert_eq!(fixture.plain(&count.replace("receipt", "receipt|w'x'")), ":1 n 2");
+    assert_eq!(fixture.keys("@owner:{$who}^overdue|receipt PARAMS 2 who ida"), ":1 m2");
 }
 
 #[test]

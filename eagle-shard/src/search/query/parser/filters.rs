@@ -48,6 +48,10 @@ pub(in crate::search::query) fn geo_radius(
     Ok(QueryClause { notation, ..kind.into() })
 }
 
+fn ends_tags(byte: &u8) -> bool {
+    *byte == b'}'
+}
+
 impl<'a> QueryParser<'a> {
     fn field_schema(&self, attribute: usize) -> &'a FieldSchema {
         &self.ctx.definition.attributes[attribute]
@@ -63,7 +67,7 @@ impl<'a> QueryParser<'a> {
 
     /// Parses `ismissing(@field)` or `isempty(@field)`.
     pub(super) fn absence_clause(&mut self) -> Result<QueryClause, QueryError> {
-        self.require_dialect_2()?;
+        self.require_newer_operands()?;
         let is_missing = self.name()?.eq_ignore_ascii_case(b"ismissing");
         self.expect("(")?;
         self.expect("@")?;
@@ -122,7 +126,7 @@ impl<'a> QueryParser<'a> {
     fn comparison(&mut self, attribute: usize) -> Result<Option<QueryClause>, QueryError> {
         let signs = [">=", "<=", "==", "!=", ">", "<"];
         let Some(sign) = signs.into_iter().find(|sign| self.accept(sign)) else { return Ok(None) };
-        self.require_dialect_2()?;
+        self.require_newer_operands()?;
         let number = self.number(b")|=")?;
         let (bounds, exclusive) = match sign {
             ">=" | ">" => ([number, f64::INFINITY], [sign == ">", false]),
@@ -177,7 +181,7 @@ impl<'a> QueryParser<'a> {
             }
             FieldType::GeoShape { is_flat } => self.shape(attribute, is_flat)?,
             FieldType::Vector(_) => {
-                self.require_dialect_2()?;
+                self.require_newer_operands()?;
                 self.expect("VECTOR_RANGE")?;
                 let radius = self.number(VALUE_ENDS)?;
                 if radius < 0.0 {
@@ -203,7 +207,7 @@ impl<'a> QueryParser<'a> {
         self.accept(",");
         self.skip_space();
         let high = if self.peek() == Some(b']') && !low.1 {
-            self.require_dialect_2()?;
+            self.require_newer_operands()?;
             low
         } else {
             self.bound(VALUE_ENDS)?
@@ -214,7 +218,7 @@ impl<'a> QueryParser<'a> {
 
     /// Parses `WITHIN $shape`.
     fn shape(&mut self, attribute: usize, is_flat: bool) -> Result<QueryClause, QueryError> {
-        self.require_dialect_2()?;
+        self.require_newer_operands()?;
         let begin = self.at;
         let Some(relation) = ShapeRelation::from_name(&self.value(b"]")?) else {
             self.at = begin;
@@ -252,7 +256,7 @@ impl<'a> QueryParser<'a> {
         loop {
             self.skip_space();
             self.count_terms(1)?;
-            let pattern = match self.is_at_glob() {
+            let pattern = match self.is_at_glob(ends_tags) {
                 true => TermPattern::Glob(fold(self.glob()?)),
                 false => self.tag(&fold)?,
             };
@@ -276,7 +280,9 @@ impl<'a> QueryParser<'a> {
         let is_tag_end = |quote: usize| {
             matches!(self.text[quote + 1..].trim_ascii_start().first(), Some(b'|' | b'}' | b'*'))
         };
-        self.peek() == Some(b'\'') && self.closing_quote().is_some_and(is_tag_end)
+        self.peek() == Some(b'\'')
+            && self.closes_in_operand(self.at, ends_tags)
+            && self.closing_quote().is_some_and(is_tag_end)
     }
 
     fn tag(&mut self, fold: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<TermPattern, QueryError> {
@@ -294,7 +300,7 @@ impl<'a> QueryParser<'a> {
                 }
                 b'$' if tag.is_empty() => tag.extend_from_slice(self.parameter()?),
                 b'"' => {
-                    self.require_dialect_2()?;
+                    self.require_newer_operands()?;
                     tag.extend(unescape(self.quoted()?));
                 }
                 _ if tag.is_empty() && self.is_at_quoted_tag() => {
@@ -325,7 +331,7 @@ impl<'a> QueryParser<'a> {
 
     /// Parses `[KNN 10 @picture $vector EF_RUNTIME 20 AS distance]`, which follows its filter.
     pub(super) fn knn(&mut self, mut filter: QueryClause) -> Result<SearchQuery, QueryError> {
-        self.require_dialect_2()?;
+        self.require_newer_operands()?;
         self.expect("[")?;
         self.expect("KNN")?;
         let count = self.number(b"@")?;

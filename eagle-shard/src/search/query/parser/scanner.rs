@@ -3,8 +3,7 @@
 //! Words are split and case-folded by the rules of the tokenizer, so that a text finds itself.
 //!
 //! A *parameter* is a `$name` whose value is in `PARAMS`. The *dialect* is the syntax version that
-//! `DIALECT` selects. A query that names none and fails in dialect 1 may be parsed again in dialect
-//! 2.
+//! `DIALECT` selects.
 
 use super::{QueryParser, TokenKind};
 use crate::search::{
@@ -118,11 +117,6 @@ impl<'a> QueryParser<'a> {
         (end > self.at).then(|| ScannedWord { text: fold_text(&text), end, is_number: false })
     }
 
-    /// Whether single quotes have a meaning. Dialect 1 ignores them, unless dialect 2 may apply.
-    pub(super) fn reads_single_quotes(&self) -> bool {
-        !self.is_dialect_1 || self.ctx.is_default_dialect
-    }
-
     /// Whether a single-quoted text comes next, and not an apostrophe.
     pub(super) fn is_at_single_quotes(&self) -> bool {
         let follows_word = self.at > 0 && is_letter(self.text[self.at - 1]);
@@ -130,7 +124,7 @@ impl<'a> QueryParser<'a> {
             return false;
         }
         match self.is_dialect_1 {
-            true => self.reads_single_quotes() && self.rest().starts_with(b"''"),
+            true => self.has_newer_operands() && self.rest().starts_with(b"''"),
             false => self.closing_quote().is_some(),
         }
     }
@@ -228,7 +222,7 @@ impl<'a> QueryParser<'a> {
 
     /// Parses `$name`, and returns the value of that parameter.
     pub(super) fn parameter(&mut self) -> Result<&'a [u8], QueryError> {
-        self.require_dialect_2()?;
+        self.require_newer_operands()?;
         self.expect("$")?;
         let name = self.name()?;
         self.parameter_value(name)
@@ -268,6 +262,23 @@ impl<'a> QueryParser<'a> {
                 _ => at += 1,
             }
         }
+    }
+
+    /// Whether the quote at this offset is closed before an unescaped byte that ends an operand.
+    ///
+    /// Only `'` in dialect 1 has this limit. A lone one is punctuation there, so without the limit,
+    /// a quote in a later operand would turn all that lies between them into one text.
+    pub(super) fn closes_in_operand(&self, open: usize, is_end: fn(&u8) -> bool) -> bool {
+        let has_limit = self.is_dialect_1 && self.text[open] == b'\'';
+        let mut bytes = self.text[open + 1..].iter();
+        while let Some(byte) = bytes.next().filter(|byte| !(has_limit && is_end(byte))) {
+            if *byte == self.text[open] {
+                return true;
+            } else if *byte == b'\\' {
+                bytes.next();
+            }
+        }
+        false
     }
 
     /// Parses the text between two quotes, keeping its backslashes.

@@ -26,7 +26,7 @@ impl<'a> QueryParser<'a> {
             Some(b'%') => Some(self.fuzzy()?),
             Some(b'*') => Some(self.star()?),
             Some(b'$') => Some(self.parameter_terms()?),
-            _ if self.is_at_glob() => {
+            _ if self.is_at_glob(u8::is_ascii_whitespace) => {
                 let pattern = TermPattern::Glob(fold_case(self.glob()?));
                 Some(self.pattern_clause(pattern))
             }
@@ -36,10 +36,11 @@ impl<'a> QueryParser<'a> {
         Ok(ParsedOperand::new(clause))
     }
 
-    pub(super) fn is_at_glob(&self) -> bool {
-        self.reads_single_quotes()
+    /// Whether `w'pattern'` comes next. `is_end` has the bytes that end an operand in this place.
+    pub(super) fn is_at_glob(&self, is_end: fn(&u8) -> bool) -> bool {
+        self.has_newer_operands()
             && (self.rest().starts_with(b"w'") || self.rest().starts_with(b"w\""))
-            && self.rest()[2..].contains(&self.rest()[1])
+            && self.closes_in_operand(self.at + 1, is_end)
     }
 
     fn is_at_function(&self) -> bool {
@@ -76,7 +77,7 @@ impl<'a> QueryParser<'a> {
         let mut count = 1;
         while self.is_dialect_1
             && self.next_token() == TokenKind::Operand
-            && !self.is_at_glob()
+            && !self.is_at_glob(u8::is_ascii_whitespace)
             && !self.is_at_function()
             && let Some(next) = self.peek_word()
         {
@@ -151,11 +152,11 @@ impl<'a> QueryParser<'a> {
     fn phrase(&mut self) -> Result<Option<QueryClause>, QueryError> {
         let text = self.quoted()?;
         if text.is_empty() {
-            self.require_dialect_2()?;
+            self.require_newer_operands()?;
             return self.empty_clause().map(Some);
         }
         if self.accept_adjacent("*") {
-            self.require_dialect_2()?;
+            self.require_newer_operands()?;
             return Ok(Some(self.pattern_clause(TermPattern::Prefix(fold_case(&unescape(text))))));
         }
         let mut terms = tokenize(&String::from_utf8_lossy(text));
@@ -189,7 +190,7 @@ impl<'a> QueryParser<'a> {
 
     /// Parses `w'pattern'`.
     pub(super) fn glob(&mut self) -> Result<&'a [u8], QueryError> {
-        self.require_dialect_2()?;
+        self.require_newer_operands()?;
         self.at += 1;
         let text = self.quoted()?;
         match text.strip_prefix(b"$") {
@@ -225,13 +226,13 @@ impl<'a> QueryParser<'a> {
     fn star(&mut self) -> Result<QueryClause, QueryError> {
         self.at += 1;
         let word = if self.peek() == Some(b'"') {
-            self.require_dialect_2()?;
+            self.require_newer_operands()?;
             fold_case(&unescape(self.quoted()?))
         } else if let Some(word) = self.pattern_word()? {
             word.into_bytes()
         } else {
             if !self.operators.is_empty() || self.next_token() != TokenKind::End {
-                self.require_dialect_2()?;
+                self.require_newer_operands()?;
             }
             return Ok(ClauseKind::All.into());
         };

@@ -167,30 +167,96 @@ fn dialect_1_has_its_own_precedence() {
     }
 }
 
+/// An operand of each kind that dialect 1 lacks.
+const NEWER_OPERANDS: [&str; 14] = [
+    "$low",
+    "@kind:{$name}",
+    "@kind:{\"b c\"}",
+    "@price:[$low 9]",
+    "@price:[5]",
+    "@price>=5",
+    "ismissing(@gone)",
+    "@area:[WITHIN $shape]",
+    "@v:[VECTOR_RANGE 1 $vector]",
+    "@note:\"\"",
+    "''",
+    "(*)",
+    "\"b\"*",
+    "*\"b\"",
+];
+
 #[test]
-fn syntax_of_dialect_2_selects_it_unless_the_request_names_dialect_1() {
-    // Then the whole query has the precedence of dialect 2.
-    for operand in [
-        "$name",
-        "@kind:{$name}",
-        "@kind:{\"b c\"}",
-        "@price:[$low 9]",
-        "@price:[5]",
-        "@price>=5",
-        "ismissing(@gone)",
-        "@area:[WITHIN $shape]",
-        "@v:[VECTOR_RANGE 1 $vector]",
-        "@note:\"\"",
-        "(*)",
-        "d=>[KNN 1 @v $vector]",
-    ] {
-        let query = format!("-b c | {operand}");
-        assert!(explain(&query).contains("NOT{ b } c"), "{query}");
-        assert_eq!(explain_in(None, &query), explain(&query));
-        assert!(explain_in(Some(1), &query).ends_with("needs DIALECT 2"), "{query}");
+fn newer_operands_are_allowed_unless_the_request_names_dialect_1() {
+    // They bind as in dialect 1.
+    for operand in NEWER_OPERANDS {
+        let query = format!("@kind:{{k}} b | {operand}");
+        assert_eq!(explain_in(None, &query), explain(&format!("@kind:{{k}} (b | {operand})")));
+        let named = explain_in(Some(1), &query);
+        assert!(named.ends_with("needs DIALECT 2") || operand == "''", "{query}: {named}");
     }
+    let knn = "=>[KNN 1 @v $vector]";
+    assert_eq!(explain_in(None, &format!("-b c{knn}")), explain(&format!("(-(b c)){knn}")));
+    assert!(explain_in(Some(1), &format!("*{knn}")).ends_with("needs DIALECT 2"));
     assert_eq!(explain_in(None, "w'b?c'"), "WILDCARD{b?c}");
+    assert_eq!(explain_in(None, "@kind:{w'b c*'}"), "TAG:@kind { WILDCARD{b c*} }");
     assert_eq!(explain_in(Some(1), "w'b?c'"), "INTERSECT { w b c }");
+}
+
+#[test]
+fn appended_text_never_changes_how_the_earlier_part_binds() {
+    // A random query of dialect 1 is followed by a random text, which may have newer operands,
+    // stray quotes and parentheses. The query's operands keep their relations, unless the whole is
+    // refused. An optional word ends each pending operator, and so separates the two.
+    const OPERANDS: &str = "b,c d,the,e*,\"f g\",'h i',w's,@kind:{k},@kind:{'l},@kind:{w'm},\
+        @price:[1 2],@title:n,@title:o p,-q,-@kind:{r},(s|t),(u v)";
+    const STRAY: [&str; 12] = ["'", "'}", "\"", "w'x'", "(", ")", "|", "-", "~", "}", "x", "'|y}"];
+    let operands: Vec<&str> = OPERANDS.split(',').collect();
+    let (mut rng, mut accepted) = (fastrand::Rng::with_seed(1), 0);
+    for _ in 0..3000 {
+        let mut query = "@kind:{ida}".to_owned();
+        for _ in 0..rng.usize(..5) {
+            query.extend([[" ", " ", "|"][rng.usize(..3)], operands[rng.usize(..operands.len())]]);
+        }
+        query += " ~end ~";
+        let before = explain_in(Some(1), &format!("{query}x"));
+        let (earlier, _) = before.split_once("OPTIONAL{ x }").expect(&before);
+        for _ in 0..rng.usize(1..5) {
+            let from = [&operands[..], &NEWER_OPERANDS, &STRAY][rng.usize(..3)];
+            query.extend([from[rng.usize(..from.len())], [" ", "|", ""][rng.usize(..3)]]);
+        }
+        query += ["x", "x", "x=>[KNN 1 @v $vector]"][rng.usize(..3)];
+        let after = explain_in(None, &query);
+        let tree = after.strip_prefix("VECTOR { ").unwrap_or(&after);
+        if tree.starts_with("INTERSECT") || tree.starts_with("UNION") {
+            assert!(tree.starts_with(earlier), "{query}\n{before}\n{after}");
+            accepted += 1;
+        } else {
+            assert!(!after.contains("TAG:"), "{query}\n{after}");
+        }
+    }
+    assert!(accepted > 1000, "{accepted}");
+}
+
+#[test]
+fn a_newer_operand_binds_like_one_of_dialect_1() {
+    // Wherever it stands in a random query, the tree is the one with a range in its place.
+    const PARTS: [&str; 12] =
+        ["b ", "c ", "the ", "|", "|", "-", "~", "(", ")", "@title:", "@kind:{k} ", "\"d e\" "];
+    let (mut rng, mut accepted) = (fastrand::Rng::with_seed(2), 0);
+    for _ in 0..3000 {
+        let [left, right]: [String; 2] =
+            [(); 2].map(|()| (0..rng.usize(..5)).map(|_| PARTS[rng.usize(..12)]).collect());
+        let newer = ["@price:[5]", "@price==5", "@price:[$low $low]"][rng.usize(..3)];
+        let expected = explain_in(Some(1), &format!("{left}@price:[5 5] {right}"));
+        let found = explain_in(None, &format!("{left}{newer} {right}"));
+        if expected.starts_with("Syntax error") {
+            assert!(found.starts_with("Syntax error"), "{left}{newer} {right}: {found}");
+        } else {
+            assert_eq!(found, expected, "{left}{newer} {right}");
+            accepted += 1;
+        }
+    }
+    assert!(accepted > 500, "{accepted}");
 }
 
 #[test]
