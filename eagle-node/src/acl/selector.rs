@@ -186,8 +186,8 @@ impl AclSelector {
     /// Reports the first invalid rule.
     pub fn parse(inner: &[u8], channels: ChannelDefault) -> Result<Self, RuleError> {
         let mut selector = Self::new(channels);
-        // As in Redis, unbalanced quotes yield no rules at all.
-        for word in split(inner).unwrap_or_default() {
+        // Redis drops all rules if a quote is unbalanced, and those after a zero byte.
+        for word in split(inner).filter(|_| !inner.contains(&0)).ok_or(RuleError::Syntax)? {
             selector.apply(&word)?;
         }
         Ok(selector)
@@ -555,13 +555,13 @@ mod tests {
     #[test]
     fn rules_for_missing_commands_are_kept_and_change_nothing() {
         // A mistyped name is still an error, and so is one that the ACL file could not hold.
-        let all = selector("~* &* +@all -MODULE|load -script|debug -ts.other +vadd");
-        assert_eq!(all.text(), b"~* &* +@all -module|load -script|debug -ts.other +vadd");
+        let all = selector("~* &* +@all -MODULE|load -script|debug -_ft.other +vadd");
+        assert_eq!(all.text(), b"~* &* +@all -module|load -script|debug -_ft.other +vadd");
         assert!(all.is_unrestricted());
         let none = selector("+@timeseries +module|load +ft.drop");
         assert_eq!(check(&none, "MODULE LIST"), Err(AclDenial::Command));
         assert_eq!(selector("-module|load +module").commands_text(), b"-@all +module");
-        for wrong in ["-flushal", "-@arrays", "-module|lod", "-ft.serch", "-ts.a b", "-ts.a\nb"] {
+        for wrong in ["-flushal", "-@arrays", "-module|lod", "-ft.serch", "-ts.dell", "-_ft.a\nb"] {
             assert_eq!(all.clone().apply(wrong.as_bytes()), Err(RuleError::UnknownCommand));
         }
     }

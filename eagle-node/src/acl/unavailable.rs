@@ -4,8 +4,8 @@
 //! and has no effect. Any other unknown name stays an error: a mistyped rule that denies a command
 //! would otherwise leave it allowed.
 
-/// The prefixes of command families that are missing as a whole, or were in an earlier release.
-const FAMILIES: &str = "_ft. timeseries. ts.";
+/// The prefixes of command families that are missing as a whole.
+const FAMILIES: &str = "_ft. timeseries.";
 
 const COMMANDS: &str = "\
     cluster|flushslot module|load module|loadex module|unload script|debug sflush trimslots \

@@ -299,15 +299,15 @@ impl AclUser {
 pub(super) fn join_selector_args(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, Vec<u8>> {
     let is_open = |arg: &&[u8]| arg.starts_with(b"(") && !arg.ends_with(b")");
     let mut rules = Vec::new();
-    // Each run has plain rules, and then at most one selector.
+    // Each run has plain rules, and then at most one selector. A second `(` stays in the selector,
+    // where it is a syntax error.
     for run in args.split_inclusive(|arg| arg.ends_with(b")")) {
-        rules.extend(run.iter().take_while(|arg| !is_open(arg)).map(|arg| arg.to_vec()));
-        if let Some(start) = run.iter().rposition(is_open) {
-            let selector = run[start..].join(&b' ');
-            if !selector.ends_with(b")") {
-                return Err(run[start].to_vec());
-            }
-            rules.push(selector);
+        let (plain, selector) = run.split_at(run.iter().position(is_open).unwrap_or(run.len()));
+        rules.extend(plain.iter().map(|arg| arg.to_vec()));
+        match selector.last() {
+            None => {}
+            Some(last) if last.ends_with(b")") => rules.push(selector.join(&b' ')),
+            Some(_) => return Err(selector[0].to_vec()),
         }
     }
     Ok(rules)

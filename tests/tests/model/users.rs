@@ -250,7 +250,7 @@ fn draw_rule(rng: &mut fastrand::Rng, may_nest: bool) -> Vec<u8> {
     };
     match rng.u8(..if may_nest { 8 } else { 6 }) {
         0 | 1 => one_of(rng, PLAIN),
-        2..5 => [one_of(rng, "~ %R~ %W~ %RW~ & > +select| +ts. ("), draw_word(rng)].concat(),
+        2..5 => [one_of(rng, "~ %R~ %W~ %RW~ & > +select| +_ft. ("), draw_word(rng)].concat(),
         5 => {
             let row = table::all_rows().nth(rng.usize(..table::all_rows().count()));
             [one_of(rng, "+ -"), row.expect("a row").spec.name.into()].concat()
@@ -291,5 +291,34 @@ fn each_accepted_user_prints_as_a_line_with_the_same_rights() {
                 && parsed.extra_selectors() == user.extra_selectors();
             assert!(is_same, "{context}\nis read as {}", parsed.config_line().escape_ascii());
         }
+    }
+}
+
+#[test]
+fn a_rule_that_would_be_dropped_is_refused_everywhere() {
+    // `ACL SETUSER` and shared users apply rules alike, and shared users are read as an ACL file.
+    for rules in [
+        "+@all (+get ~prices:* -flushall (+set ~carts:*)",
+        "+@all (+get -flushall (+set (+del)",
+        "+@all (+get -flushall (+set",
+        "+@all (+get ~it's)",
+        "+@all (+@all ~* \0 -flushall)",
+        "+@all -ts.dell",
+    ] {
+        let args: Vec<&[u8]> = rules.split(' ').map(str::as_bytes).collect();
+        assert!(Acl::default().with_user(b"u", &args, ChannelDefault::None).is_err(), "{rules}");
+        let line = format!("user u {rules}");
+        assert!(
+            acl::file::parse(line.as_bytes(), "users", ChannelDefault::None).is_err(),
+            "{line}"
+        );
+        let mut line = b"user u".to_vec();
+        for arg in args {
+            line.push(b' ');
+            push_quoted(&mut line, arg);
+        }
+        let mut builder = ConfigBuilder::default();
+        let is_accepted = builder.read_text(&line, "conf", 0).is_ok() && builder.check().is_ok();
+        assert!(!is_accepted, "{rules}");
     }
 }

@@ -106,6 +106,18 @@ fn random_rule(rng: &mut Rng, commands: &[&str], depth: u8) -> String {
     }
 }
 
+/// The rules with one word in each argument, and with parentheses that may not match.
+fn split_selectors(rng: &mut Rng, rules: &[String]) -> Vec<String> {
+    let with_parentheses = |word: &str| match rng.u8(0..4) {
+        0 | 1 => format!("({word}"),
+        2 if !word.contains(['~', '&', '|']) => format!("{word})"),
+        _ => word.to_owned(),
+    };
+    let mut words: Vec<String> = rules.join(" ").split(' ').map(with_parentheses).collect();
+    words.extend(rng.bool().then(|| "+get)".to_owned()));
+    words
+}
+
 /// A request that does not affect other clients, whether or not it is allowed.
 fn random_request(rng: &mut Rng) -> Vec<String> {
     let (key, other) = (one_of(rng, &KEYS), one_of(rng, &KEYS));
@@ -213,6 +225,10 @@ fn compare(
         let user = one_of(&mut rng, &USERS);
         let mut set = args(&format!("ACL SETUSER {user}"));
         set.extend((0..rng.usize(0..5)).map(|_| random_rule(&mut rng, commands, 0)));
+        if oracle == AclOracle::Redis88 && rng.u8(0..3) == 0 {
+            let rules = set.split_off(3);
+            set.extend(split_selectors(&mut rng, &rules));
+        }
         send_command(&mut admins, &set, step);
         if oracle == AclOracle::Redis88 {
             send_command(&mut admins, &args(&format!("ACL GETUSER {user}")), step);
