@@ -99,7 +99,7 @@ networkPolicy:
   # Who may connect as a client.
   clients:
     - podSelector: {}
-  # Who may connect to the admin port, which has no password.
+  # Who may connect to the admin port, whose metrics need no password.
   monitoring:
     - namespaceSelector:
         matchLabels: {kubernetes.io/metadata.name: monitoring}

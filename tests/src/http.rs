@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+
 /// The response timeout, long enough for a loaded machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,6 +28,15 @@ pub struct HttpResponse {
 /// If the connection fails or the response is not HTTP.
 pub fn get(address: SocketAddr, path: &str) -> io::Result<HttpResponse> {
     send_raw(address, &format!("GET {path} HTTP/1.0\r\nHost: eagle\r\n\r\n"))
+}
+
+/// The same with a login, which is given as `user:password`.
+///
+/// # Errors
+/// As [`get`].
+pub fn get_as(address: SocketAddr, path: &str, login: &str) -> io::Result<HttpResponse> {
+    let login = STANDARD.encode(login);
+    send_raw(address, &format!("GET {path} HTTP/1.0\r\nAuthorization: Basic {login}\r\n\r\n"))
 }
 
 /// Sends a raw request and reads until the server closes the connection.

@@ -313,6 +313,10 @@ impl AclSelector {
         self.all_keys || self.allows_key(key, KeyAccess::READ)
     }
 
+    pub(super) fn allows_all_reads(&self) -> bool {
+        self.databases.is_none() && self.allows_prefix(b"", KeyAccess::READ)
+    }
+
     /// Checks the keys that a request accesses through search indexes: all with their prefixes.
     pub(super) fn check_index_keys(&self, index_access: &IndexKeyAccess) -> Result<(), AclDenial> {
         if index_access.prefixes.is_empty() {

@@ -176,6 +176,11 @@ impl AclUser {
         })
     }
 
+    /// Whether a selector allows this request, and reading every key of every database.
+    pub(crate) fn may_read_all_keys(&self, row: &CommandRow, args: Args<'_>) -> bool {
+        self.selectors().any(|it| it.allows_all_reads() && it.check(row, args, DbId(0)).is_ok())
+    }
+
     /// Whether it may use a channel, or subscribe to a channel pattern.
     #[must_use]
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {

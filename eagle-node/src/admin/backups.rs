@@ -4,8 +4,8 @@
 use eagle_shard::compact_sort::CompactSort;
 use serde_json::{Value, json};
 
-use super::{AdminView, exposition::MetricsWriter};
-use crate::shared::replication::backup::BackupState;
+use super::{AdminAccess, AdminView, exposition::MetricsWriter};
+use crate::shared::{replication::backup::BackupState, status::events::EventKind};
 
 const BACKUP_STATES: [BackupState; 6] = [
     BackupState::Off,
@@ -17,7 +17,7 @@ const BACKUP_STATES: [BackupState; 6] = [
 ];
 
 /// The fields `snapshot`, `backup`, `disks` and `events` of `/health`.
-pub(super) fn health(view: &AdminView) -> Value {
+pub(super) fn health(view: &AdminView, access: AdminAccess) -> Value {
     let (status, snapshots) = (&view.shared.status, &view.shared.snapshots);
     let (disk, backup) = (status.disk.load(), view.shared.backup.load());
     let known = |unix_ms: u64| (unix_ms > 0).then_some(unix_ms);
@@ -25,12 +25,19 @@ pub(super) fn health(view: &AdminView) -> Value {
     let mut events = status.events.to_vec();
     events.compact_sort_by_key(|event| event.unix_ms);
     events.reverse();
+    for event in events.iter_mut().filter(|_| !access.shows_clients()) {
+        match event.kind {
+            EventKind::Flush => event.text = "FLUSHALL or FLUSHDB. A login shows the client".into(),
+            EventKind::Start | EventKind::Stop | EventKind::Role | EventKind::Warning => {}
+        }
+    }
+    let snapshot_error = status.snapshot_error.load();
     json!({
         "snapshot": {
             "unix_ms": disk.snapshot_ms,
             "age_s": disk.snapshot_ms.map(age_s),
             "bytes": disk.snapshot_bytes,
-            "error": snapshots.has_failed().then(|| status.snapshot_error.load().clone()),
+            "error": snapshots.has_failed().then(|| access.error_text(&snapshot_error)),
         },
         "backup": {
             "state": backup.state.name(),
@@ -39,7 +46,7 @@ pub(super) fn health(view: &AdminView) -> Value {
             "age_s": known(backup.until_ms).map(age_s),
             "snapshot_age_s": known(backup.snapshot_ms).map(age_s),
             "spool_bytes": backup.spool_bytes,
-            "error": (!backup.error.is_empty()).then_some(&backup.error),
+            "error": (!backup.error.is_empty()).then(|| access.error_text(&backup.error)),
         },
         "disks": disk.disks,
         "events": events,

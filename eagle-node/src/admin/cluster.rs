@@ -171,7 +171,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use crate::{
-        admin::{respond, tests::test_view},
+        admin::tests::{respond, test_view},
         cluster::{ControlPlane, LocalNode, RaftTuning, bootstrap},
         shared::cluster::{NodeLink, traffic::TrafficKind},
         topology::NodeId,

@@ -4,7 +4,7 @@
 //! A *pool* is the file that holds a shard's log. A *commit* closes a batch of changes, to be
 //! persisted. A *turn* is one iteration of a core's event loop.
 
-use super::{AdminView, exposition::MetricsWriter, state};
+use super::{AdminAccess, AdminView, exposition::MetricsWriter, state};
 use crate::{
     command::info::stats::{CORE_STATS, LINK_STATS, MetricScope},
     core::metrics::stats::StatsSnapshot,
@@ -117,7 +117,7 @@ fn write_node_metrics(view: &AdminView, total: &StatsSnapshot, exposition: &mut 
     exposition
         .gauges("eagle_feature_version_max", "The newest feature version of this release.")
         .add(&[], FeatureVersion::NEWEST.get().into());
-    let (state, _) = state::state(Some(view));
+    let (state, _) = state::state(Some(view), AdminAccess::NoLogin);
     let mut states =
         exposition.gauges("eagle_state", "1 for the node's current state, 0 for the others.");
     for candidate in state::ReadinessState::ALL {

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use eagle_shard::compact_sort::CompactSort;
 use serde_json::{Map, Value, json};
 
-use super::{AdminView, CoreView, backups, cluster, replicas, state};
+use super::{AdminAccess, AdminView, CoreView, backups, cluster, replicas, state};
 use crate::{
     REDIS_VERSION,
     command::info::stats::CORE_STATS,
@@ -26,11 +26,13 @@ use crate::{
 };
 
 /// Builds the full status.
-pub(super) fn health(view: Option<&AdminView>) -> Value {
-    let (state, reasons) = state::state(view);
+pub(super) fn health(view: Option<&AdminView>, access: AdminAccess) -> Value {
+    let (state, reasons) = state::state(view, access);
     let mut health = json!({
         "state": state.name(),
         "reasons": reasons,
+        "access": access.name(),
+        "access_reason": access.refusal().map(|(_, reason)| reason),
         "version": crate::VERSION,
         "feature_version": view.map(|view| view.shared.features.version()),
         "feature_version_max": FeatureVersion::NEWEST,
@@ -40,11 +42,11 @@ pub(super) fn health(view: Option<&AdminView>) -> Value {
     if let Some(view) = view {
         append(&mut health, node_json(view));
         append(&mut health, replicas::health(view));
-        append(&mut health, backups::health(view));
+        append(&mut health, backups::health(view, access));
         if let Some(cluster) = cluster::health(view) {
             append(&mut health, json!({ "cluster": cluster }));
         }
-        if let Some(total) = view.total_metrics() {
+        if let Some(total) = view.total_metrics(access) {
             append(&mut health, data_json(view, &total));
             append(&mut health, indexes_json(view, &total));
         }
@@ -63,7 +65,7 @@ fn indexes_json(view: &AdminView, total: &StatsSnapshot) -> Value {
         let scanned = index.scanned_keys as f64 / index.keys.max(1) as f64;
         let built = if index.is_building { scanned } else { 1.0 };
         json!({
-            "name": String::from_utf8_lossy(&index.name),
+            "name": (!index.name.is_empty()).then(|| String::from_utf8_lossy(&index.name)),
             "documents": index.documents,
             "bytes": index.bytes,
             "is_building": index.is_building,
@@ -234,6 +236,7 @@ mod tests {
         let names = |health: &Value| {
             health.as_object().expect("an object").keys().cloned().collect::<Vec<_>>()
         };
+        let health = |view: Option<&AdminView>| health(view, AdminAccess::FULL);
         let mut view = test_view(2);
         let all = health(Some(&view));
         view.cores[0].metrics = None;

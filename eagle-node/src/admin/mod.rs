@@ -14,11 +14,14 @@
 //!  GET /live      200 unless a core has been unresponsive for a minute       state
 //! ```
 //!
+//! Names of keys and clients need a login (`access`), and the rest is public.
+//!
 //! This module does no I/O: it maps a path and an [`AdminView`] to an [`AdminResponse`]. Sockets,
 //! threads and polling the cores are in `server::http`. Every number is shown by `INFO` or is one
 //! of its inputs ([`crate::core::metrics::stats::StatsSnapshot`]); nothing is counted here.
 //! `/healthz`, `/readyz` and `/livez` are aliases with the names that Kubernetes' components use.
 
+mod access;
 mod advice;
 mod backups;
 mod cluster;
@@ -36,6 +39,7 @@ use bytes::Bytes;
 
 use crate::origin::TurnTime;
 
+pub(crate) use access::AdminAccess;
 pub use advice::ShardCountAdvisor;
 pub use history::{MetricsHistory, SAMPLE_INTERVAL};
 pub use view::{AdminView, CoreView};
@@ -57,6 +61,7 @@ const PAGE: &str = concat!(
     include_str!("page/units.js"),
     include_str!("page/words.js"),
     include_str!("page/chart.js"),
+    include_str!("page/login.js"),
     include_str!("page/page.js"),
     "</script>\n</body>\n</html>\n",
 );
@@ -86,29 +91,30 @@ impl AdminResponse {
     }
 }
 
-/// The refusal of a request to a loopback listener, if its path shows key names and its `Host` is
-/// a domain. A web page could have made its own domain resolve to this host (DNS rebinding).
-#[must_use]
-pub fn refuse_foreign_host(path: &str, host: &str) -> Option<AdminResponse> {
+/// Whether the `Host` of a request to a loopback listener is a domain. A web page could have made
+/// its own domain resolve to this host (DNS rebinding).
+pub(crate) fn is_foreign_host(host: &str) -> bool {
     let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
-    let is_local = !name.contains('.')
-        || name.trim_end_matches('.').rsplit('.').next() == Some("localhost")
-        || name.parse::<std::net::Ipv4Addr>().is_ok();
-    (!is_local && matches!(route(path), Some(AdminRoute::Keys | AdminRoute::Health))).then(|| {
+    name.contains('.')
+        && name.trim_end_matches('.').rsplit('.').next() != Some("localhost")
+        && name.parse::<std::net::Ipv4Addr>().is_err()
+}
+
+/// The refusal of such a request, if its path is one that shows key names.
+pub(crate) fn refuse_foreign_host(path: &str) -> Option<AdminResponse> {
+    matches!(route(path), Some(AdminRoute::Keys | AdminRoute::Health)).then(|| {
         AdminResponse::new(403, TEXT, "Ask for this path at localhost or at an IP address.\n")
     })
 }
 
-/// How long the cores must collect key statistics for this path, in microseconds, if at all.
-#[must_use]
-pub fn key_tracking_us(path: &str) -> Option<u64> {
-    (route(path) == Some(AdminRoute::Keys)).then_some(keys::TRACKING_US)
+/// How long the cores must collect key statistics for this request, in microseconds, if at all.
+pub(crate) fn key_tracking_us(path: &str, access: AdminAccess) -> Option<u64> {
+    (route(path) == Some(AdminRoute::Keys) && access.shows_keys()).then_some(keys::TRACKING_US)
 }
 
 /// Whether the response depends on the node's state, so that the caller must poll the cores first.
-#[must_use]
-pub fn needs_core_metrics(path: &str) -> bool {
-    !matches!(path, "/") && route(path).is_some()
+pub(crate) fn needs_core_metrics(path: &str) -> bool {
+    route(path).is_some_and(|route| route != AdminRoute::Page)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -125,37 +131,43 @@ enum AdminRoute {
     Live,
 }
 
+const ROUTES: &[(&str, AdminRoute)] = &[
+    ("/", AdminRoute::Page),
+    ("/metrics", AdminRoute::Metrics),
+    ("/health", AdminRoute::Health),
+    ("/healthz", AdminRoute::Health),
+    ("/history", AdminRoute::History),
+    ("/keys", AdminRoute::Keys),
+    ("/ready", AdminRoute::Ready),
+    ("/readyz", AdminRoute::Ready),
+    ("/serving", AdminRoute::Serving),
+    ("/primary", AdminRoute::Primary),
+    ("/started", AdminRoute::Started),
+    ("/live", AdminRoute::Live),
+    ("/livez", AdminRoute::Live),
+];
+
+/// All paths that the admin port serves.
+pub fn paths() -> impl Iterator<Item = &'static str> {
+    ROUTES.iter().map(|(path, _)| *path)
+}
+
 fn route(path: &str) -> Option<AdminRoute> {
-    Some(match path {
-        "/" => AdminRoute::Page,
-        "/metrics" => AdminRoute::Metrics,
-        "/health" | "/healthz" => AdminRoute::Health,
-        "/history" => AdminRoute::History,
-        "/keys" => AdminRoute::Keys,
-        "/ready" | "/readyz" => AdminRoute::Ready,
-        "/serving" => AdminRoute::Serving,
-        "/primary" => AdminRoute::Primary,
-        "/started" => AdminRoute::Started,
-        "/live" | "/livez" => AdminRoute::Live,
-        _ => return None,
-    })
+    ROUTES.iter().find(|(known, _)| *known == path).map(|(_, route)| *route)
 }
 
 /// Handles a GET of `path`. `view` is `None` early in startup.
-#[must_use]
-pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
+pub(crate) fn respond(path: &str, view: Option<&AdminView>, access: AdminAccess) -> AdminResponse {
     let Some(endpoint) = route(path) else {
-        return AdminResponse::new(
-            404,
-            TEXT,
-            "Here are /, /metrics, /health, /history, /keys, /ready, /serving, /primary, /started \
-             and /live.\n",
-        );
+        let all = paths().collect::<Vec<_>>().join(", ");
+        return AdminResponse::new(404, TEXT, format!("Here are {all}.\n"));
     };
     match endpoint {
         AdminRoute::Page => AdminResponse::new(200, "text/html; charset=utf-8", PAGE),
-        AdminRoute::Metrics => metrics(view),
-        AdminRoute::Health => AdminResponse::new(200, JSON, pretty_json(&health::health(view))),
+        AdminRoute::Metrics => metrics(view, access),
+        AdminRoute::Health => {
+            AdminResponse::new(200, JSON, pretty_json(&health::health(view, access)))
+        }
         AdminRoute::History => {
             let history = view.map_or_else(
                 || MetricsHistory::default().json(TurnTime::default()),
@@ -163,9 +175,12 @@ pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
             );
             AdminResponse::new(200, JSON, format!("{history}\n"))
         }
-        AdminRoute::Keys => AdminResponse::new(200, JSON, pretty_json(&keys::keys(view))),
+        AdminRoute::Keys => match access.refusal() {
+            Some((status, reason)) => AdminResponse::new(status, TEXT, format!("{reason}\n")),
+            None => AdminResponse::new(200, JSON, pretty_json(&keys::keys(view))),
+        },
         AdminRoute::Ready | AdminRoute::Serving | AdminRoute::Started => {
-            let (state, reasons) = state::state(view);
+            let (state, reasons) = state::state(view, access);
             let body = serde_json::json!({ "state": state.name(), "reasons": reasons });
             let is_ok = state == state::ReadinessState::Ready
                 || endpoint != AdminRoute::Ready && state == state::ReadinessState::RefusingWrites
@@ -174,7 +189,7 @@ pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
             AdminResponse::new(if is_ok { 200 } else { 503 }, JSON, pretty_json(&body))
         }
         AdminRoute::Primary => {
-            let reasons = state::reasons_against_primary(view);
+            let reasons = state::reasons_against_primary(view, access);
             let body = serde_json::json!({ "primary": reasons.is_empty(), "reasons": reasons });
             AdminResponse::new(if reasons.is_empty() { 200 } else { 503 }, JSON, pretty_json(&body))
         }
@@ -191,8 +206,9 @@ fn pretty_json(value: &serde_json::Value) -> String {
     format!("{value:#}\n")
 }
 
-fn metrics(view: Option<&AdminView>) -> AdminResponse {
-    let Some((view, total)) = view.and_then(|view| Some((view, view.total_metrics()?))) else {
+fn metrics(view: Option<&AdminView>, access: AdminAccess) -> AdminResponse {
+    let Some((view, total)) = view.and_then(|view| Some((view, view.total_metrics(access)?)))
+    else {
         return AdminResponse::new(503, TEXT, "The server is starting, and has no metrics yet.\n");
     };
     let mut exposition = exposition::MetricsWriter::default();
@@ -236,6 +252,11 @@ mod tests {
             );
         }
         view
+    }
+
+    /// The response to a request that may see everything.
+    pub(super) fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
+        super::respond(path, view, AdminAccess::FULL)
     }
 
     fn status(path: &str, view: &AdminView) -> u16 {

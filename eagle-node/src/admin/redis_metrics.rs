@@ -417,7 +417,10 @@ fn write_database_metrics(metrics: &StatsSnapshot, exposition: &mut MetricsWrite
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::{respond, tests::test_view};
+    use crate::admin::{
+        AdminAccess,
+        tests::{respond, test_view},
+    };
 
     #[test]
     fn numbers_are_those_of_info() {
@@ -426,7 +429,7 @@ mod tests {
         let view = test_view(2);
         let text = respond("/metrics", Some(&view)).body;
         let text = String::from_utf8(text.to_vec()).expect("text");
-        let metrics = view.total_metrics().expect("all cores have reported");
+        let metrics = view.total_metrics(AdminAccess::FULL).expect("all cores have reported");
         let node = InfoContext {
             shared: &view.shared,
             config: &view.config,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use eagle_shard::slot::SLOT_COUNT;
 
-use super::AdminView;
+use super::{AdminAccess, AdminView};
 use crate::{
     core::metrics::stats::{ClusterAvailability, StatsSnapshot},
     shared::budget::CoreUsage,
@@ -61,7 +61,10 @@ impl ReadinessState {
 }
 
 /// The node's state, and the reasons why it is not ready.
-pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
+pub(super) fn state(
+    view: Option<&AdminView>,
+    access: AdminAccess,
+) -> (ReadinessState, Vec<String>) {
     let Some(view) = view else {
         return (ReadinessState::Starting, vec!["the server is starting".to_owned()]);
     };
@@ -94,7 +97,7 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
     if cluster == ClusterAvailability::Down {
         return (ReadinessState::NotServing, vec![cluster_down_reason(view)]);
     }
-    if let Some(reason) = out_of_sync_reason(view) {
+    if let Some(reason) = out_of_sync_reason(view, access) {
         return (ReadinessState::Syncing, vec![reason]);
     }
     let mut rejections = write_rejections(view);
@@ -109,8 +112,11 @@ pub(super) fn state(view: Option<&AdminView>) -> (ReadinessState, Vec<String>) {
 
 /// Why a load balancer must not send the primary's clients here. Empty if it may. A primary that
 /// refuses writes still qualifies, because its clients must be able to delete keys.
-pub(super) fn reasons_against_primary(view: Option<&AdminView>) -> Vec<String> {
-    let (state, reasons) = state(view);
+pub(super) fn reasons_against_primary(
+    view: Option<&AdminView>,
+    access: AdminAccess,
+) -> Vec<String> {
+    let (state, reasons) = state(view, access);
     let is_serving = matches!(state, ReadinessState::Ready | ReadinessState::RefusingWrites);
     let Some(view) = view.filter(|_| is_serving) else { return reasons };
     let role = role(view);
@@ -142,12 +148,13 @@ pub(super) fn role(view: &AdminView) -> &'static str {
 /// Whether the node has started and only the cluster keeps it from serving. The cluster may need
 /// this node in order to form or to reach a majority. A replica may need a full sync first.
 pub(super) fn is_waiting_for_cluster(view: &AdminView) -> bool {
-    matches!(state(Some(view)).0, ReadinessState::NotServing | ReadinessState::Syncing)
+    let (state, _) = state(Some(view), AdminAccess::NoLogin);
+    matches!(state, ReadinessState::NotServing | ReadinessState::Syncing)
         && view.shared.heartbeat.stuck_cores().is_empty()
 }
 
 /// Why this replica could not take over, if so. Its primary must not be stopped meanwhile.
-fn out_of_sync_reason(view: &AdminView) -> Option<String> {
+fn out_of_sync_reason(view: &AdminView, access: AdminAccess) -> Option<String> {
     let cluster = view.shared.cluster.view()?;
     let group = cluster.topology.group_of(cluster.me)?;
     // An asynchronous replica is never in sync, and only needs its link.
@@ -159,7 +166,7 @@ fn out_of_sync_reason(view: &AdminView) -> Option<String> {
             (true, _) => "it is catching up",
             (false, "") if link.is_syncing => "a full sync is in progress",
             (false, "") => "it has no link yet",
-            (false, reason) => reason,
+            (false, reason) => access.error_text(reason),
         };
         format!("this replica does not have all keys of {}: {reason}", group.primary)
     })

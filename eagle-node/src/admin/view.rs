@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{advice::ShardCountAdvisor, history::MetricsHistory};
+use super::{AdminAccess, advice::ShardCountAdvisor, history::MetricsHistory};
 use crate::{
     config::Config, core::metrics::stats::StatsSnapshot, origin::TurnTime, shared::SharedState,
 };
@@ -79,14 +79,15 @@ impl AdminView {
         }
     }
 
-    /// The sum of all cores' metrics, or `None` until every core has reported.
-    #[must_use]
-    pub fn total_metrics(&self) -> Option<StatsSnapshot> {
+    /// The sum of all cores' metrics, without the names that `access` does not show. `None` until
+    /// every core has reported.
+    pub(super) fn total_metrics(&self, access: AdminAccess) -> Option<StatsSnapshot> {
         let mut cores = self.cores.iter().map(|core| core.metrics.as_ref());
         let mut total = cores.next()??.clone();
         for metrics in cores {
             total.add(metrics?);
         }
+        access.redact(&mut total);
         Some(total)
     }
 }

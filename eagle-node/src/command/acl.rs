@@ -366,6 +366,7 @@ fn log_merge(
     reply: &mut Reply<'_>,
 ) {
     if is_log_reset(call.args) {
+        core.shared().port_denials.log().clear();
         return reply.ok();
     }
     let entries = |report: CoreReport| match report.payload {
@@ -374,7 +375,8 @@ fn log_merge(
     };
     let len_max = usize::try_from(core.config().acllog_max_len).unwrap_or(usize::MAX);
     let count = usize::try_from(call.merge_arg).unwrap_or(0).min(len_max);
-    let entries = merge_logs(reports.into_iter().map(entries).collect(), count);
+    let of_ports = core.shared().port_denials.log().entries();
+    let entries = merge_logs(reports.into_iter().map(entries).chain([of_ports]).collect(), count);
     reply.array(entries.len());
     for entry in &entries {
         describe_entry(entry, call.now.unix.0, reply);

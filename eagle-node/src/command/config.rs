@@ -146,7 +146,8 @@ fn set_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut
     reply.ok();
 }
 
-fn resetstat_begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn resetstat_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    core.shared().port_denials.count.store(0, std::sync::atomic::Ordering::Relaxed);
     Ok(StartOutcome::FanOut)
 }
 

@@ -12,13 +12,13 @@ use eagle_shard::{
 use super::channels::write_subscriber_pong;
 use crate::{
     acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason, login::LoginRecord},
-    audit::{self, AuditActor},
-    config::Config,
+    audit::AuditActor,
     core::{
         Core,
         call::{NodeCall, NodeHandler},
         connection::replies::MuteMode,
     },
+    shared::logins::LoginError,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -109,9 +109,6 @@ fn authenticate(
     user: &[u8],
     password: &[u8],
 ) -> Result<(), Error> {
-    const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
-    const TOO_OFTEN: &str =
-        "ERR too many failed authentications from this address, try again later";
     let config = core.config().clone();
     // A signature cannot be guessed, and the guesses of others must not lock a replica out.
     if user == NODE_USER
@@ -121,29 +118,32 @@ fn authenticate(
         call.session.log_in(&Arc::new(AclUser::unrestricted(user, u64::MAX)));
         return Ok(());
     }
-    let (limit, now_us) = (config.auth_failures_per_minute, call.now.mono_us);
-    if core.shared().login_limiter.is_locked_out(&call.session.peer, user, limit, now_us) {
-        record_failed_login(call, user, &config, "LOCKED");
-        // These attempts are not in the ACL log, but the counter shows that they continue.
-        core.stats_mut().acl_denials[DenialReason::Auth as usize] += 1;
-        return Err(Error::Message(TOO_OFTEN));
-    }
     let node_password = (user == NODE_USER).then(|| config.cluster.node_password()).flatten();
     let node_user = node_password.map(|password| {
         let mut node_user = AclUser::unrestricted(user, u64::MAX);
         node_user.set_password(password.as_bytes());
         Arc::new(node_user)
     });
-    match config.acl.user(user).or(node_user.as_ref()) {
-        Some(known) if known.accepts_password(password) => {
+    let known = config.acl.user(user).or(node_user.as_ref());
+    let session = &call.session;
+    let login =
+        core.shared().check_login(&config, &session.peer, [user, password], known, call.now);
+    if let Err(error) = login {
+        let actor = AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
+        error.audit(&actor.with_claimed_user(user, &config.acl), &call.spec.name.to_uppercase());
+    }
+    match login {
+        Ok(known) => {
             call.session.log_in(known);
-            call.session.access.login = Some(LoginRecord::new(password, now_us).into());
+            call.session.access.login = Some(LoginRecord::new(password, call.now.mono_us).into());
             Ok(())
         }
-        _ => {
-            let limiter = &core.shared().login_limiter;
-            limiter.record_failure(&call.session.peer, [user, password], limit, now_us);
-            record_failed_login(call, user, &config, "WRONGPASS");
+        Err(error @ LoginError::LockedOut) => {
+            // These attempts are not in the ACL log, but the counter shows that they continue.
+            core.stats_mut().acl_denials[DenialReason::Auth as usize] += 1;
+            Err(Error::Message(error.line()))
+        }
+        Err(error @ LoginError::WrongPassword) => {
             core.log_denial(
                 call.session,
                 call.spec,
@@ -151,16 +151,9 @@ fn authenticate(
                 [&call.args[0], user],
                 call.now,
             );
-            Err(Error::Message(WRONG_PASSWORD))
+            Err(Error::Message(error.line()))
         }
     }
-}
-
-fn record_failed_login(call: &NodeCall<'_>, user: &[u8], config: &Config, code: &str) {
-    let session = &call.session;
-    let actor = AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
-    let action = call.spec.name.to_ascii_uppercase();
-    audit::record_failed_login(&actor.with_claimed_user(user, &config.acl), &action, code);
 }
 
 fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {

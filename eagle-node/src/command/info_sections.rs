@@ -519,17 +519,15 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
         "instantaneous_eventloop_duration_usec",
         (turns_ns / turns.max(1.0) / 1000.0).round(),
     );
+    let mut denials = metrics.stats.acl_denials;
+    denials[DenialReason::Auth as usize] += node.shared.port_denials.count.load(Ordering::Relaxed);
     for (name, reason) in [
         ("auth", DenialReason::Auth),
         ("cmd", DenialReason::Command),
         ("key", DenialReason::Key),
         ("channel", DenialReason::Channel),
     ] {
-        write_field(
-            text,
-            &format!("acl_access_denied_{name}"),
-            metrics.stats.acl_denials[reason as usize],
-        );
+        write_field(text, &format!("acl_access_denied_{name}"), denials[reason as usize]);
     }
     write_stat(text, metrics, &stats::REQUESTS_SERVED);
     // Event loop turns that another core's thread ran, so that this one could stay asleep.

@@ -214,7 +214,7 @@ impl ImportPlan {
     }
 
     /// The warning if such an import fails.
-    pub(crate) fn failure_warning(&self, error: &ImportError) -> String {
+    pub(crate) fn failure_warning(&self, error: &dyn std::fmt::Display) -> String {
         format!(
             "'{}' is not loaded, and the pools stay empty: {error}",
             self.source.path().display()

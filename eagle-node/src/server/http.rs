@@ -46,9 +46,10 @@ use tokio::{
 };
 
 use crate::{
-    admin::{self, AdminResponse, AdminView, CoreView},
+    admin::{self, AdminAccess, AdminResponse, AdminView, CoreView},
     cluster::driver,
     config::Config,
+    origin::PeerAddr,
     os::{
         clock::NodeClock,
         listener::{
@@ -91,6 +92,8 @@ pub(crate) struct AdminServer {
     requested_round: Arc<AtomicU64>,
     report_sender: UnboundedSender<StatsReport>,
     source: Arc<OnceLock<StatsSource>>,
+    /// An address on which it listens, and that other hosts may reach.
+    public_address: Option<SocketAddr>,
     /// Dropping this stops the thread.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -132,6 +135,8 @@ impl AdminServer {
             );
             config.set_auto_value("admin-port", port);
         }
+        let mut addresses = listeners.iter().filter_map(|listener| listener.local_addr().ok());
+        let public_address = addresses.find(|address| !address.ip().is_loopback());
         let system =
             |error| StartError::System { operation: "start the admin port's thread", error };
         let runtime =
@@ -158,6 +163,7 @@ impl AdminServer {
             requested_round,
             report_sender,
             source,
+            public_address,
             stop: Some(stop),
             thread: Some(thread),
         }))
@@ -165,6 +171,15 @@ impl AdminServer {
 
     /// Attaches the started node, whose state is served from now on.
     pub(crate) fn attach_node(&self, source: StatsSource) {
+        // The users are only known now.
+        if let Some(address) = self.public_address
+            && source.shared.config().1.acl.default_user().allows_passwordless_login()
+        {
+            tracing::warn!(
+                "http://{address}/ has no password: everybody who reaches it can read the metrics, \
+                 and key names at /keys. Set requirepass, or limit admin-bind or the network"
+            );
+        }
         assert!(self.source.set(source).is_ok(), "a node is attached only once");
     }
 
@@ -256,12 +271,6 @@ fn listen(
     }
     for (address, _) in &listeners {
         tracing::info!("Status page, metrics and health: http://{address}/");
-        if !address.ip().is_loopback() {
-            tracing::warn!(
-                "http://{address}/ has no password: everybody who reaches it can read the metrics, \
-                 and key names at /keys. Limit admin-bind or the network"
-            );
-        }
     }
     Ok(listeners.into_iter().map(|(_, listener)| listener).collect())
 }
@@ -293,8 +302,11 @@ async fn accept(
         Err(error) => return tracing::error!("The admin port cannot be served: {error}"),
     };
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let accepted = listener.accept().await.and_then(|(stream, remote)| {
+            Ok((PeerAddr::Tcp { remote, local: stream.local_addr()? }, stream))
+        });
+        let (peer, stream) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "accepting on the admin port");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -305,7 +317,8 @@ async fn accept(
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let collector = Arc::clone(&collector);
         tokio::spawn(async move {
-            let service = service_fn(|request| handle_request(request, is_loopback, &collector));
+            let service =
+                service_fn(|request| handle_request(request, &peer, is_loopback, &collector));
             let connection = http1::Builder::new()
                 .keep_alive(false)
                 .max_headers(HEADERS_MAX)
@@ -322,20 +335,32 @@ async fn accept(
 
 async fn handle_request(
     request: Request<Incoming>,
+    peer: &PeerAddr,
     is_loopback: bool,
     collector: &Mutex<StatsCollector>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
-    let path = request.uri().path();
-    let host = request.headers().get(header::HOST).filter(|_| is_loopback);
-    let host = host.map(|host| String::from_utf8_lossy(host.as_bytes()));
+    let (path, headers) = (request.uri().path(), request.headers());
+    let host = headers.get(header::HOST).filter(|_| is_loopback);
+    let is_foreign =
+        host.is_some_and(|host| admin::is_foreign_host(&String::from_utf8_lossy(host.as_bytes())));
     let page = if !matches!(*request.method(), Method::GET | Method::HEAD) {
         AdminResponse::method_not_allowed()
-    } else if let Some(refusal) = host.and_then(|host| admin::refuse_foreign_host(path, &host)) {
+    } else if let Some(refusal) = admin::refuse_foreign_host(path).filter(|_| is_foreign) {
         refusal
     } else if admin::needs_core_metrics(path) {
         let mut collector = collector.lock().await;
+        let authorization = headers.get(header::AUTHORIZATION).map(header::HeaderValue::as_bytes);
+        let source = collector.source.get();
+        let access = match source {
+            None => AdminAccess::Starting,
+            // A foreign web page must not use up the failed logins of this host either.
+            Some(_) if is_foreign => AdminAccess::NoLogin,
+            Some(StatsSource { shared, clock, .. }) => {
+                AdminAccess::of_request(shared, peer, authorization, clock.now())
+            }
+        };
         // The cores track hot keys only for a while after a page has asked for them.
-        if let (Some(us), Some(source)) = (admin::key_tracking_us(path), collector.source.get()) {
+        if let (Some(us), Some(source)) = (admin::key_tracking_us(path, access), source) {
             let until_us = source.clock.now().mono_us + us;
             source.shared.hot_keys_until_us.store(until_us, Ordering::Relaxed);
         }
@@ -343,9 +368,9 @@ async fn handle_request(
         if let Some(view) = &mut collector.view {
             view.poll_count += 1;
         }
-        admin::respond(path, collector.view())
+        admin::respond(path, collector.view(), access)
     } else {
-        admin::respond(path, None)
+        admin::respond(path, None, AdminAccess::NoLogin)
     };
     let mut response = Response::builder()
         .status(page.status)
@@ -355,6 +380,9 @@ async fn handle_request(
         .header(header::CONTENT_SECURITY_POLICY, admin::CONTENT_SECURITY_POLICY);
     if page.status == 405 {
         response = response.header(header::ALLOW, "GET, HEAD");
+    } else if page.status == 401 {
+        let challenge = r#"Basic realm="EagleDB", charset="UTF-8""#;
+        response = response.header(header::WWW_AUTHENTICATE, challenge);
     }
     Ok(response.body(Full::new(page.body)).expect("a status and headers that are well formed"))
 }

@@ -17,6 +17,7 @@ pub mod intrusions;
 pub mod library_guard;
 pub mod loading;
 pub mod login_limiter;
+pub(crate) mod logins;
 pub mod moves;
 pub mod published;
 pub mod replication;
@@ -163,7 +164,8 @@ pub struct SharedState {
     /// The keys that may have links to others.
     pub link_filter: Arc<LinkFilter>,
     /// Rate limits on failed logins, by address and user.
-    pub login_limiter: LoginLimiter,
+    login_limiter: LoginLimiter,
+    pub(crate) port_denials: logins::PortDenials,
     /// Rate-limits the warning about cross-protocol scripting.
     pub intrusion_log: IntrusionLogLimiter,
     /// The `MONITOR` clients of each core.
@@ -355,6 +357,7 @@ impl SharedState {
             command_memory: CommandMemory::default(),
             link_filter: Arc::default(),
             login_limiter: LoginLimiter::new(seed),
+            port_denials: logins::PortDenials::default(),
             intrusion_log: IntrusionLogLimiter::default(),
             monitors: SubscriberCounts::default(),
             busy_scripts: Default::default(),

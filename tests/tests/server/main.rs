@@ -45,6 +45,7 @@ mod operation;
 mod partitions;
 mod pipelines;
 mod pmem;
+mod ports;
 mod process;
 mod released;
 mod replicas;

@@ -246,7 +246,7 @@ function showIndexes(indexes, all) {
     isBuilding ? { text: Math.floor(part) + " %", className: "meter", part } : "ready";
   const head = ["name", "documents", "size", "build", "vectors to link", "failures"];
   table("indexes", head, indexes.map(one => [
-    one.name, count(one.documents), bytes(one.bytes), progress(one), count(one.vectors_to_link),
+    one.name ?? "(hidden)", count(one.documents), bytes(one.bytes), progress(one), count(one.vectors_to_link),
     { text: count(one.failed), className: one.failed ? "bad" : "" },
   ]));
 }
@@ -323,20 +323,24 @@ function showDetails(h, m) {
   ]);
 }
 
-async function fetchJson(path) {
+async function fetchJson(path, login) {
   const signal = AbortSignal.timeout(TIMEOUT_MS);
-  return (await fetch(path, { signal, cache: "no-store" })).json();
+  const headers = login ? { authorization: login } : {};
+  return (await fetch(path, { signal, headers, cache: "no-store" })).json();
 }
 
 async function refresh() {
   const time = () => new Date(last).toLocaleTimeString("en-GB");
   try {
-    show(await fetchJson("health"));
+    const sent = authorization, health = await fetchJson("health", sent);
+    showLogin(health, sent);
+    show(health);
     if (refreshes % HISTORY_EVERY === 0) {
       const history = await fetchJson("history");
       CHARTS.forEach(chart => chart.draw(history));
     }
-    if ($("measure").open) showKeys(await fetchJson("keys"));
+    const mayAsk = !health.access_reason && sent === authorization;
+    if (mayAsk && $("measure").open) showKeys(await fetchJson("keys", sent));
     last = Date.now();
     document.body.dataset.refreshes = ++refreshes;
     text("when", "As of " + time() + ".");

@@ -87,9 +87,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                set and another process has port 9121, the server takes the next free port."),
     fixed("admin-bind", ValueFormat::Addresses, "127.0.0.1 -::1",
         ConfigField::Words(field!(admin_bind)),
-        "addresses for admin-port, which has no password")
-        .long("The addresses on which admin-port listens. It has no password. List only addresses \
-               whose users may read the metrics and key names."),
+        "addresses for admin-port")
+        .long("The addresses on which admin-port listens. Whoever reaches them can read the \
+               metrics. Key names need a login if the default user has a password."),
     fixed("unixsocket", ValueFormat::Text, "", ConfigField::Text(field!(unixsocket)),
         "path of a Unix socket for clients, \"\" for none")
         .long("The path of a Unix socket for clients on this machine. \"\" opens none."),

@@ -25,6 +25,12 @@ const REFUSALS: [&[u8]; 14] = [
     EXEC_ABORTED.as_bytes(),
 ];
 
+/// The first words of the server's own errors. A script's error can begin with any data.
+const SERVER_CODES: &str = "ASK BUSY BUSYGROUP BUSYKEY CLUSTERDOWN CMS: CROSSSLOT DENIED ERR \
+    EXECABORT INPROG INVALIDOBJ IOERR LOADING MASTERDOWN MISCONF MOVED NOAUTH NOGOODSLAVE NOGROUP \
+    NOMASTERLINK NOPERM NOPROTO NOQUORUM NOREPLICAS NOSCRIPT NOTBUSY OOM READONLY REDIRECT Syntax \
+    TopK: TRYAGAIN UNBLOCKED UNKILLABLE Unknown WRONGPASS WRONGTYPE";
+
 /// The request that a reply belongs to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum ReplyOrigin {
@@ -69,5 +75,16 @@ impl CoreStats {
     ) {
         self.commands[usize::from(row.index)].failed += count;
         uncounted.iter().for_each(|line| self.count_error_code(Some(row), line));
+    }
+
+    /// Moves the counts of all codes that may be user data to the code `OTHER`.
+    pub(crate) fn merge_custom_error_codes(&mut self) {
+        for (code, by_command) in std::mem::take(&mut self.errors) {
+            let known = SERVER_CODES.split(' ').find(|known| *known == code);
+            let counts = self.errors.entry(known.unwrap_or("OTHER").to_owned()).or_default();
+            by_command
+                .into_iter()
+                .for_each(|(row, count)| *counts.entry(row).or_default() += count);
+        }
     }
 }

@@ -135,7 +135,7 @@ pub struct CoreStats {
     /// How often cores could not be held, by reason.
     pub lock_fallbacks: BTreeMap<&'static str, u64>,
     /// Error replies by code, and by the [`CommandRow::index`] of the command.
-    errors: BTreeMap<String, BTreeMap<Option<u16>, u64>>,
+    pub(super) errors: BTreeMap<String, BTreeMap<Option<u16>, u64>>,
     rates: RateSampler,
 }
 

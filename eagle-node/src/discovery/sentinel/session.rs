@@ -21,9 +21,12 @@ use crate::{
     core::connection::cross_protocol::is_http,
     discovery::{DiscoveryContext, accepted::AcceptedClient, group::GroupSnapshot},
     origin::{self, PeerAddr, seconds_since},
-    shared::SharedState,
+    shared::{SharedState, logins::LoginError},
     table,
 };
+
+/// The name of this port in the audit trail.
+const ROUTE: &str = "sentinel-port";
 
 /// The commands, each with its minimum and maximum number of arguments, including its name.
 const COMMANDS: [(&str, usize, usize); 12] = [
@@ -179,7 +182,7 @@ impl SentinelSession {
     }
 
     fn audit_actor(&self) -> AuditActor {
-        let actor = AuditActor::of_peer(&self.peer).via("sentinel-port");
+        let actor = AuditActor::of_peer(&self.peer).via(ROUTE);
         match &self.user {
             Some(user) => actor.with_user(user.name()),
             None => actor,
@@ -304,26 +307,17 @@ impl SentinelSession {
         call: &SentinelCall<'_>,
     ) -> Result<(), ErrorLine> {
         let node = &call.context.node;
-        let (limiter, now_us) = (&node.shared.login_limiter, node.clock.mono_us());
-        let limit = call.config.auth_failures_per_minute;
-        let actor = self.audit_actor().with_claimed_user(name, &call.config.acl);
-        let action = audit::quote(&call.args[0].to_ascii_uppercase());
-        if limiter.is_locked_out(&self.peer, name, limit, now_us) {
-            audit::record_failed_login(&actor, &action, "LOCKED");
-            return Err(
-                "ERR too many failed authentications from this address, try again later".into()
-            );
-        }
-        if let Some(user) =
-            call.config.acl.user(name).filter(|user| user.accepts_password(password))
-        {
-            self.user = Some(Arc::clone(user));
-            self.login = LoginRecord::new(password, now_us);
-            return Ok(());
-        }
-        limiter.record_failure(&self.peer, [name, password], limit, now_us);
-        audit::record_failed_login(&actor, &action, "WRONGPASS");
-        Err("WRONGPASS invalid username-password pair or user is disabled.".into())
+        let (now, action) = (node.clock.now(), audit::quote(&call.args[0].to_ascii_uppercase()));
+        let login = node.shared.check_port_login(
+            call.config,
+            &self.peer,
+            [name, password],
+            (ROUTE, &action),
+            now,
+        );
+        self.user = Some(Arc::clone(login.map_err(LoginError::line)?));
+        self.login = LoginRecord::new(password, now.mono_us);
+        Ok(())
     }
 
     fn hello(&mut self, call: &mut SentinelCall<'_>) -> Result<(), ErrorLine> {

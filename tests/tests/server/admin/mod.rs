@@ -4,6 +4,8 @@
 //! `EAGLE_PROMETHEUS` names a directory with `prometheus` and `promtool`, and `EAGLE_CHROMIUM` a
 //! browser. `deploy/test.sh --all` sets both.
 
+mod devtools;
+mod login;
 mod page;
 mod status;
 

@@ -20,7 +20,7 @@ use eagle_tests::{
 };
 use serde_json::Value;
 
-use super::{get, node, send_traffic, wait_until};
+use super::{devtools::BrowserTab, get, node, send_traffic, wait_until};
 
 /// The DOM of a URL after a few seconds, from a fresh browser.
 fn browse(browser: &Path, url: &str) -> String {
@@ -139,6 +139,25 @@ fn each_replica_is_listed_once() {
     assert_eq!(nodes.matches(">localhost:").count(), 3, "{nodes}");
     assert_eq!(replicas.matches("data-name=\"replica\"").count(), 1, "{replicas}");
     assert!(replicas.contains(&format!(":{}<", outside.port())), "{replicas}");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_page_shows_keys_only_after_a_login() {
+    // A wrong password is reported and forgotten. The right one has a colon, and is not ASCII.
+    let (node, admin) = node(&["--shards", "1", "--requirepass", "sé:same"]);
+    let mut conn = RawClient::connect(node.address());
+    conn.run_pipeline(["AUTH sé:same", "SET token:1 v"]);
+    let mut tab = BrowserTab::open(&format!("http://{admin}/"));
+    tab.wait_for_text("Log in as a user with admin rights");
+    tab.evaluate("document.getElementById('measure').open = true");
+    tab.submit("password", "wrong");
+    let refused = tab.wait_for_text("the password is wrong");
+    assert!(!refused.contains("token:") && !refused.contains("Log out"), "{refused}");
+    tab.submit("password", "sé:same");
+    assert!(!tab.wait_for_text("token:").contains("Log in"));
+    tab.evaluate("document.getElementById('logout').click()");
+    assert!(!tab.wait_for_text("Log in as a user with admin rights").contains("token:"));
 }
 
 /// Shows the page in a frame of a given width with canned responses, and lists each element that
