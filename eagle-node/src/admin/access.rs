@@ -214,6 +214,7 @@ mod tests {
 
     #[test]
     fn credentials_are_split_at_the_first_colon() {
+        // A header of another scheme, or a malformed one, is no login.
         let parse = |header: &str| basic_credentials(header.as_bytes());
         let of = |pair: &str| parse(&format!("basic  {}", STANDARD.encode(pair)));
         assert_eq!(of("ida:a:b"), Some([b"ida".to_vec(), b"a:b".to_vec()]));

@@ -16,7 +16,6 @@ pub mod holds;
 pub mod intrusions;
 pub mod library_guard;
 pub mod loading;
-pub mod login_limiter;
 pub(crate) mod logins;
 pub mod moves;
 pub mod published;
@@ -66,7 +65,7 @@ use crate::{
         heartbeat::CoreHeartbeats,
         intrusions::IntrusionLogLimiter,
         loading::LoadingProgress,
-        login_limiter::LoginLimiter,
+        logins::LoginLimiter,
         published::RcuCell,
         snapshots::SnapshotState,
         subscribers::{

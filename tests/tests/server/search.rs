@@ -207,6 +207,7 @@ fn a_search_in_a_cluster_finds_all_documents() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn all_nodes_read_a_query_in_the_dialect_of_its_coordinator() {
     // One node has another default dialect. The text has an operand that dialect 1 lacks.
     let cluster = TestCluster::start(3, &["--pool", "none", "--shards", "1"]);

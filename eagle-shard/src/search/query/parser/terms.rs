@@ -17,6 +17,10 @@ use crate::search::{
 /// The maximum edit distance of a fuzzy term.
 const FUZZY_DISTANCE_MAX: usize = 3;
 
+fn ends_word(byte: &u8) -> bool {
+    byte.is_ascii_whitespace() || b"|)".contains(byte)
+}
+
 impl<'a> QueryParser<'a> {
     /// Parses an operand that does not start with `@`.
     pub(super) fn text_operand(&mut self) -> Result<ParsedOperand, QueryError> {
@@ -26,7 +30,7 @@ impl<'a> QueryParser<'a> {
             Some(b'%') => Some(self.fuzzy()?),
             Some(b'*') => Some(self.star()?),
             Some(b'$') => Some(self.parameter_terms()?),
-            _ if self.is_at_glob(u8::is_ascii_whitespace) => {
+            _ if self.is_at_glob(ends_word) => {
                 let pattern = TermPattern::Glob(fold_case(self.glob()?));
                 Some(self.pattern_clause(pattern))
             }
@@ -77,7 +81,7 @@ impl<'a> QueryParser<'a> {
         let mut count = 1;
         while self.is_dialect_1
             && self.next_token() == TokenKind::Operand
-            && !self.is_at_glob(u8::is_ascii_whitespace)
+            && !self.is_at_glob(ends_word)
             && !self.is_at_function()
             && let Some(next) = self.peek_word()
         {

@@ -34,7 +34,7 @@ const MINUTE_US: u64 = 60_000_000;
 
 /// The password guesses of all cores' clients.
 #[derive(Debug)]
-pub struct LoginLimiter {
+pub(crate) struct LoginLimiter {
     buckets: Box<[GuessBucket]>,
     hasher: RandomState,
 }
@@ -72,7 +72,7 @@ impl GuessBucket {
 impl LoginLimiter {
     /// An empty table. `secret` is the key of the hash.
     #[must_use]
-    pub fn new(secret: u64) -> Self {
+    pub(crate) fn new(secret: u64) -> Self {
         let buckets = (0..BUCKETS).map(|_| GuessBucket::default()).collect();
         let hasher = RandomState::with_seeds(
             secret,
@@ -86,12 +86,18 @@ impl LoginLimiter {
     /// Whether this client's address is locked out for this user. `limit` is in guesses per minute;
     /// 0 means unlimited.
     #[must_use]
-    pub fn is_locked_out(&self, peer: &PeerAddr, user: &[u8], limit: u32, now_us: u64) -> bool {
+    pub(crate) fn is_locked_out(
+        &self,
+        peer: &PeerAddr,
+        user: &[u8],
+        limit: u32,
+        now_us: u64,
+    ) -> bool {
         limit > 0 && self.bucket(peer, user).is_some_and(|bucket| bucket.is_used_up(limit, now_us))
     }
 
     /// Records a failed login. Returns whether the address is now locked out.
-    pub fn record_failure(
+    pub(crate) fn record_failure(
         &self,
         peer: &PeerAddr,
         [user, password]: [&[u8]; 2],

@@ -4,11 +4,14 @@
 //! A core records a failure in its own ACL log. The other threads have none, so they share
 //! [`PortDenials`], which `ACL LOG` and `INFO` add to those of the cores.
 
+mod limiter;
+
 use std::sync::{
     Arc, Mutex, MutexGuard, PoisonError,
     atomic::{AtomicU64, Ordering},
 };
 
+pub(super) use self::limiter::LoginLimiter;
 use super::SharedState;
 use crate::{
     acl::{
