@@ -14,7 +14,7 @@ const GROUPING_WINDOW_MS: u64 = 60_000;
 const GROUPING_SCAN_MAX: usize = 10;
 
 /// The number of denial reasons.
-pub const REASON_COUNT: usize = 5;
+pub const REASON_COUNT: usize = 6;
 
 /// Why something was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub enum DenialReason {
     Auth,
     /// No permission for a database.
     Database,
+    /// A client's certificate names no enabled user.
+    Certificate,
 }
 
 impl DenialReason {
@@ -41,6 +43,7 @@ impl DenialReason {
             Self::Channel => "channel",
             Self::Auth => "auth",
             Self::Database => "database",
+            Self::Certificate => "tls-cert",
         }
     }
 }

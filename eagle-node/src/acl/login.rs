@@ -1,4 +1,4 @@
-//! Logins on a node whose copy of the shared users may be outdated.
+//! Logins by certificate, and logins on a node whose copy of the shared users may be outdated.
 //!
 //! As in Redis, a connection stays logged in when its password is removed or its user is disabled.
 //! That must not extend to a login after such a change, which a node accepts if it was down,
@@ -6,12 +6,14 @@
 //!
 //! - From its start until it has caught up, a node's users are *provisional*: they can inspect and
 //!   repair the node, but use neither data nor users.
-//! - When a node learns of a change late, it verifies the logins from that period again.
+//! - When a node learns of a change late, it verifies the logins from that period again. For one
+//!   by certificate, the user only has to be enabled.
 
 use std::sync::{Arc, LazyLock};
 
 use eagle_resp::Args;
 use eagle_shard::{call::DbId, glob, spec::SecretArgs};
+use serde::{Deserialize, Serialize};
 
 use super::{Acl, AclUser, ChannelDefault, password::PasswordHash, selector::AclSelector};
 use crate::table::CommandRow;
@@ -29,14 +31,49 @@ const REPAIR_DIRECTIVES: [&str; 5] =
 pub(crate) struct LoginRecord {
     /// In monotonic microseconds.
     at_us: u64,
-    password: PasswordHash,
+    /// `None` if its certificate has logged it in.
+    password: Option<PasswordHash>,
 }
 
 impl LoginRecord {
     /// A client that has sent no password has the empty one.
     pub(crate) fn new(password: &[u8], at_us: u64) -> Self {
-        Self { at_us, password: PasswordHash::from_password(password) }
+        Self { at_us, password: Some(PasswordHash::from_password(password)) }
     }
+
+    /// A login by `tls-auth-clients-user`.
+    pub(crate) fn by_certificate(at_us: u64) -> Self {
+        Self { at_us, password: None }
+    }
+
+    fn is_accepted_by(&self, user: &AclUser) -> bool {
+        self.password.as_ref().map_or(!user.is_disabled(), |hash| user.accepts_hash(hash))
+    }
+}
+
+/// The values of `tls-auth-clients-user`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CertificateUserField {
+    /// The first common name of the subject.
+    CommonName,
+    /// The URIs among the subject's alternative names.
+    Uri,
+    /// Certificates log nobody in.
+    #[default]
+    Off,
+}
+
+impl CertificateUserField {
+    pub(crate) const ALL: [Self; 3] = [Self::CommonName, Self::Uri, Self::Off];
+    pub(crate) const NAMES: &[&str] = &["CN", "URI", "off"];
+}
+
+/// The names in a client's verified certificate. Nodes send them with a forwarded client, so the
+/// names of the fields must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateNames {
+    pub(crate) common_name: Option<Vec<u8>>,
+    pub(crate) uris: Vec<Vec<u8>>,
 }
 
 /// A change of a user that may have been acknowledged before this node knew it. The times are in
@@ -50,6 +87,22 @@ pub(crate) struct LateChange {
 }
 
 impl Acl {
+    /// The first enabled user that a certificate names in this field, or else the last name there.
+    /// `None` if it has no such name.
+    pub(crate) fn find_certificate_user<'a>(
+        &self,
+        names: &'a CertificateNames,
+        field: CertificateUserField,
+    ) -> Option<Result<&Arc<AclUser>, &'a [u8]>> {
+        let names = match field {
+            CertificateUserField::CommonName => names.common_name.as_slice(),
+            CertificateUserField::Uri => &names.uris,
+            CertificateUserField::Off => &[],
+        };
+        let user = names.iter().filter_map(|name| self.user(name)).find(|it| !it.is_disabled());
+        Some(user.ok_or(&names.last()?[..]))
+    }
+
     /// This ACL's version of a connection's user. `None` if the connection must be closed: its user
     /// was deleted, or its login was only accepted because the node was behind.
     pub(crate) fn verify_login(
@@ -63,7 +116,7 @@ impl Acl {
             && let Some(login) = login()
             && login.at_us >= change.outdated_since_us
         {
-            return current.accepts_hash(&login.password).then_some(current);
+            return login.is_accepted_by(current).then_some(current);
         }
         Some(current)
     }
@@ -87,4 +140,25 @@ pub(crate) fn is_allowed_provisionally(row: &CommandRow, args: Args<'_>) -> bool
     };
     (row.spec.secret_args != SecretArgs::Settings || args.iter().skip(2).step_by(2).all(repairs))
         && ALLOWED.check(row, args, DbId(0)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_by_certificate_ends_only_if_its_user_was_disabled_before() {
+        // A new password does not concern it. The node was current until the time 100.
+        let change = LateChange { outdated_since_us: 100, learned_us: 200 };
+        for (rules, at_us, stays) in
+            [("on >new", 150, true), ("off", 150, false), ("off", 50, true)]
+        {
+            let mut acl = Acl::default();
+            acl.replace_user(b"app", b"user app on >old", None).unwrap();
+            let user = Arc::clone(acl.user(b"app").unwrap());
+            acl.replace_user(b"app", format!("user app {rules}").as_bytes(), Some(change)).unwrap();
+            let login = || Some(LoginRecord::by_certificate(at_us));
+            assert_eq!(acl.verify_login(&user, login).is_some(), stays, "{rules} {at_us}");
+        }
+    }
 }

@@ -13,7 +13,7 @@ use std::{
 use rustls::ServerConnection;
 use socket2::SockRef;
 
-use crate::{origin::PeerAddr, topology::NodeId};
+use crate::{acl::login::CertificateNames, origin::PeerAddr, topology::NodeId};
 
 /// A core's queue of new loopback connections.
 pub type LoopbackListener = Receiver<LoopbackConnection>;
@@ -27,6 +27,15 @@ pub struct LoopbackConnection {
     pub(crate) tls: AdoptedTls,
     /// The node at the other end, if that forwards the client.
     pub(crate) forwarder: Option<NodeId>,
+    /// The names in the client's certificate, if another thread or node has verified that.
+    pub(crate) names: Option<CertificateNames>,
+}
+
+impl LoopbackConnection {
+    /// A connection that no other node forwards, and whose client has shown no certificate yet.
+    pub(crate) fn new(socket: OwnedFd, peer: PeerAddr, tls: AdoptedTls) -> Self {
+        Self { socket, peer, tls, forwarder: None, names: None }
+    }
 }
 
 /// The state of TLS on a connection that a core takes over.
@@ -93,10 +102,7 @@ impl LoopbackListeners {
     fn connect_with(&self, core: usize, holds_locks: bool) -> io::Result<UnixStream> {
         let (client_end, core_end) = UnixStream::pair()?;
         let (socket, peer) = (core_end.into(), PeerAddr::Internal { holds_locks });
-        self.send(
-            core,
-            LoopbackConnection { socket, peer, tls: AdoptedTls::None, forwarder: None },
-        )?;
+        self.send(core, LoopbackConnection::new(socket, peer, AdoptedTls::None))?;
         Ok(client_end)
     }
 

@@ -57,7 +57,8 @@ pub(crate) fn connect(
         Ok(name) => name,
         Err(_) => ServerName::from(socket.peer_addr()?.ip()),
     };
-    let mut connection = ClientConnection::new(client_config, name).map_err(io::Error::other)?;
+    let mut connection =
+        ClientConnection::new(client_config.for_connection(), name).map_err(io::Error::other)?;
     connection.set_buffer_limit(None);
     socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;

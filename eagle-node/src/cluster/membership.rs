@@ -174,7 +174,7 @@ impl ControlPlane {
             ClusterRequest::IsMember { node, .. } => self.membership_of(node),
             ClusterRequest::Status => ClusterResponse::Status(self.status()),
             // The cluster port answers it itself, if it comes from a node.
-            ClusterRequest::ForwardClient { .. } => ClusterResponse::Busy,
+            ClusterRequest::ForwardClient(_) => ClusterResponse::Busy,
             ClusterRequest::Leave if self.is_stopped() => {
                 ClusterResponse::Rejected(self.stopped_error().to_string())
             }

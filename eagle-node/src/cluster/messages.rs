@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{failover::pool_check::GenerationWatermark, formation::GroupIdentity};
 use crate::{
+    acl::login::CertificateNames,
     release::NodeRelease,
     topology::{GroupId, NodeId, SharedUsers, SlotMigration, Topology, TopologyProposal},
 };
@@ -150,12 +151,19 @@ pub enum ClusterRequest {
         primary_epoch: u64,
     },
     /// Serve a client of my `primary-port`. After the response, the connection carries its bytes.
-    ForwardClient {
-        /// The client's address.
-        remote: SocketAddr,
-        /// The address that it connected to.
-        local: SocketAddr,
-    },
+    ForwardClient(ForwardedClient),
+}
+
+/// A client of the sender's `primary-port`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardedClient {
+    /// The client's address.
+    pub remote: SocketAddr,
+    /// The address that it connected to.
+    pub local: SocketAddr,
+    /// The names in its certificate, if it has presented one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names: Option<CertificateNames>,
 }
 
 /// The response to a [`ClusterRequest`].

@@ -53,8 +53,8 @@ pub use self::{
     },
     formation::{FormationState, GroupIdentity},
     messages::{
-        ClusterRequest, ClusterResponse, ClusterStatus, LogSummary, NodeAddress, NodeIdentity,
-        PendingJoin,
+        ClusterRequest, ClusterResponse, ClusterStatus, ForwardedClient, LogSummary, NodeAddress,
+        NodeIdentity, PendingJoin,
     },
     raft::{
         log::{LogWrite, PersistedLog},

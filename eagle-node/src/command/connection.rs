@@ -146,7 +146,7 @@ fn authenticate(
         Err(error @ LoginError::WrongPassword) => {
             core.log_denial(
                 call.session,
-                call.spec,
+                call.spec.name,
                 DenialReason::Auth,
                 [&call.args[0], user],
                 call.now,

@@ -526,6 +526,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
         ("cmd", DenialReason::Command),
         ("key", DenialReason::Key),
         ("channel", DenialReason::Channel),
+        ("tls_cert", DenialReason::Certificate),
     ] {
         write_field(text, &format!("acl_access_denied_{name}"), denials[reason as usize]);
     }

@@ -41,6 +41,7 @@ use std::{
     sync::Arc,
 };
 
+pub use crate::acl::login::CertificateUserField;
 pub use args::StartupConfig;
 pub use file::ConfigError;
 pub use grammar::NotifyFlags;

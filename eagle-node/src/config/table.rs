@@ -31,8 +31,8 @@ use self::{
     backup::BACKUP, inert::INERT, modules::MODULES, newer_servers::NEWER_SERVERS, rows::EFFECTIVE,
 };
 use super::{
-    AllowedClients, Config, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
-    PipelineOrder, PoolMode, SecretBytes, SupervisorMode, SyncMode,
+    AllowedClients, CertificateUserField, Config, EndpointType, EvictionPolicy, IoBackendChoice,
+    LogLevel, OomScoreAdj, PipelineOrder, PoolMode, SecretBytes, SupervisorMode, SyncMode,
     format::{DirectiveError, DirectiveValue, OutputClass, ValueFormat},
 };
 
@@ -118,6 +118,8 @@ pub enum ConfigField {
     PipelineOrder,
     /// The I/O backend.
     IoBackend,
+    /// The name in a certificate that logs a client in.
+    CertificateUser,
     /// The endpoint type that is advertised to clients.
     Endpoint,
     /// The process supervisor.
@@ -348,6 +350,9 @@ impl DirectiveSpec {
             ConfigField::EvictionPolicy => config.maxmemory_policy = EvictionPolicy::ALL[index],
             ConfigField::Pool => config.pool = PoolMode::ALL[index],
             ConfigField::PipelineOrder => config.pipeline_order = PipelineOrder::ALL[index],
+            ConfigField::CertificateUser => {
+                config.tls.user_field = CertificateUserField::ALL[index]
+            }
             ConfigField::IoBackend => config.io_backend = IoBackendChoice::ALL[index],
             ConfigField::Endpoint => config.cluster.endpoint = EndpointType::ALL[index],
             ConfigField::Supervision => config.supervised = SupervisorMode::ALL[index],
@@ -416,6 +421,7 @@ impl DirectiveSpec {
             ConfigField::EvictionPolicy => DirectiveValue::Choice(config.maxmemory_policy as usize),
             ConfigField::Pool => DirectiveValue::Choice(config.pool as usize),
             ConfigField::PipelineOrder => DirectiveValue::Choice(config.pipeline_order as usize),
+            ConfigField::CertificateUser => DirectiveValue::Choice(config.tls.user_field as usize),
             ConfigField::IoBackend => DirectiveValue::Choice(config.io_backend as usize),
             ConfigField::Endpoint => DirectiveValue::Choice(config.cluster.endpoint as usize),
             ConfigField::Supervision => DirectiveValue::Choice(config.supervised as usize),
@@ -550,11 +556,9 @@ mod tests {
         // The value that turns the feature off is accepted. Any other gets an error that names the
         // missing feature.
         let mut config = Config::default();
-        for (name, nothing, something) in [
-            ("tls-key-file-pass", "", "secret"),
-            ("tls-auth-clients-user", "off", "CN"),
-            ("tls-ciphers", "", "ALL"),
-        ] {
+        for (name, nothing, something) in
+            [("tls-key-file-pass", "", "secret"), ("tls-ciphers", "", "ALL")]
+        {
             let row = find(name.as_bytes()).unwrap();
             row.set(&mut config, nothing.as_bytes()).unwrap();
             assert!(

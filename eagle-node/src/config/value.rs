@@ -150,6 +150,12 @@ pub struct TlsSettings {
     pub prefers_server_ciphers: bool,
     /// Whether reconnecting clients may resume their TLS session.
     pub session_caching: bool,
+    /// For how many seconds, 0 for two hours.
+    pub session_timeout_s: u32,
+    /// How many sessions are kept for clients that take no tickets, 0 for any number.
+    pub session_cache_size: u32,
+    /// The name in a client's certificate that logs it in.
+    pub user_field: super::CertificateUserField,
     /// Seconds between checks for changed files, 0 for none.
     pub reload_interval_s: u32,
 }

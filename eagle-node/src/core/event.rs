@@ -10,6 +10,7 @@ use std::sync::Arc;
 use eagle_pmem::DiskOp;
 
 use crate::{
+    acl::login::CertificateNames,
     core::{
         blocked::pause_state::PausePurpose, jobs::BackgroundJob, moves::MovedSocket,
         replication::SyncRequest, rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
@@ -33,6 +34,13 @@ pub enum CoreEvent<'a> {
         peer: PeerAddr,
         /// The descriptor, for `CLIENT LIST`.
         fd: i32,
+    },
+    /// A client has proved its certificate. This precedes its first bytes.
+    CertificateVerified {
+        /// The connection.
+        conn: ConnId,
+        /// The names in the certificate.
+        names: &'a CertificateNames,
     },
     /// Bytes were received. The core may modify them (inline commands are unquoted in place), and
     /// does not retain them.

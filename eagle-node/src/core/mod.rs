@@ -267,6 +267,7 @@ impl Core {
             CoreEvent::Message { from, message } => self.on_message(from, message, now),
             CoreEvent::Sent { conn, bytes } => self.sessions.on_sent(conn, bytes, now),
             CoreEvent::Accepted { conn, peer, fd } => self.on_accepted(conn, peer, fd, now),
+            CoreEvent::CertificateVerified { conn, names } => self.on_certificate(conn, names, now),
             CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
             CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
             CoreEvent::StorageDone { operation, result } => {

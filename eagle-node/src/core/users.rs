@@ -6,7 +6,10 @@ use eagle_resp::Args;
 use eagle_shard::spec::{CommandFlags, CommandSpec, CommandTraits};
 
 use crate::{
-    acl,
+    acl::{
+        self,
+        login::{CertificateNames, LoginRecord},
+    },
     core::{
         Core,
         cluster::failover_group,
@@ -109,11 +112,30 @@ impl Core {
         }
     }
 
+    /// Applies `tls-auth-clients-user` to a client that has sent no request yet.
+    #[cold]
+    pub(super) fn on_certificate(&mut self, conn: ConnId, names: &CertificateNames, now: TurnTime) {
+        self.refresh_shared_users(now);
+        let Some(mut session) = self.sessions.take(conn) else { return };
+        match self.config.acl.find_certificate_user(names, self.config.tls.user_field) {
+            Some(Ok(user)) => {
+                session.log_in(user);
+                session.access.login = Some(LoginRecord::by_certificate(now.mono_us).into());
+            }
+            Some(Err(name)) => {
+                let reason = acl::log::DenialReason::Certificate;
+                self.log_denial(&session, "NULL", reason, [b"", name], now);
+            }
+            None => {}
+        }
+        self.sessions.put_back(session);
+    }
+
     /// Counts a denied command or login, and records it in the ACL log.
     pub fn log_denial(
         &mut self,
         session: &Session,
-        spec: &CommandSpec,
+        command: &str,
         denied: acl::log::DenialReason,
         object_and_user: [&[u8]; 2],
         now: TurnTime,
@@ -127,7 +149,7 @@ impl Core {
             context: session.acl_context(),
             object: object.to_vec(),
             user: user.to_vec(),
-            client: client_info::format_client_info(session, spec.name, now).trim_end().into(),
+            client: client_info::format_client_info(session, command, now).trim_end().into(),
             id,
             created_ms: at_ms,
             updated_ms: at_ms,

@@ -6,7 +6,7 @@
 
 use std::{io, net::SocketAddr, os::fd::AsFd as _, sync::Arc, time::Duration};
 
-use rustls::{ServerConfig, server::Acceptor};
+use rustls::server::Acceptor;
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -18,10 +18,14 @@ use tokio::{
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
+    acl::login::CertificateNames,
     cluster::driver::BusSocket,
     core::dispatch::protected_mode_error,
     origin::PeerAddr,
-    os::{poll::has_peer_closed, tls::loaded},
+    os::{
+        poll::has_peer_closed,
+        tls::{endpoint::AcceptorConfig, fields::peer_names, loaded},
+    },
     runtime::handles::NodeHandles,
     shared::{
         SharedState,
@@ -93,7 +97,7 @@ impl AcceptedClient {
     pub(super) async fn detect_tls(
         &self,
         node: &NodeHandles,
-    ) -> io::Result<Option<Arc<ServerConfig>>> {
+    ) -> io::Result<Option<Arc<AcceptorConfig>>> {
         let tls = loaded::current().port.clone();
         match (tls, node.shared.config().1.port > 0) {
             (None, false) => Err(io::Error::other("neither port nor tls-port is set")),
@@ -111,19 +115,24 @@ impl AcceptedClient {
 }
 
 /// Completes the TLS handshake, if there is a configuration for one, and applies protected mode.
+/// Also returns the names in the client's certificate.
 pub(super) async fn establish(
     socket: TcpStream,
     peer: &PeerAddr,
-    tls: Option<Arc<ServerConfig>>,
+    tls: Option<Arc<AcceptorConfig>>,
     shared: &SharedState,
-) -> io::Result<Box<dyn BusSocket>> {
-    let mut stream: Box<dyn BusSocket> = match tls {
-        None => Box::new(socket),
-        Some(tls) => Box::new(timeout(HANDSHAKE_TIMEOUT, accept_tls(socket, tls)).await??),
+) -> io::Result<(Box<dyn BusSocket>, Option<CertificateNames>)> {
+    let (mut stream, names): (Box<dyn BusSocket>, _) = match tls {
+        None => (Box::new(socket), None),
+        Some(tls) => {
+            let stream = timeout(HANDSHAKE_TIMEOUT, accept_tls(socket, tls)).await??;
+            let names = peer_names(stream.get_ref().1);
+            (Box::new(stream), names)
+        }
     };
     match protected_mode_error(&shared.config().1, peer) {
         Some(line) => Err(reject(&mut *stream, line).await),
-        None => Ok(stream),
+        None => Ok((stream, names)),
     }
 }
 
@@ -131,7 +140,7 @@ pub(super) async fn establish(
 /// established clients do not wait for the signatures of all new clients.
 async fn accept_tls(
     socket: TcpStream,
-    config: Arc<ServerConfig>,
+    config: Arc<AcceptorConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
     static NEW_HANDSHAKES: Mutex<()> = Mutex::const_new(());
     let hello = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
@@ -141,7 +150,7 @@ async fn accept_tls(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     // This computes the signature.
-    let handshake = hello.into_stream(config);
+    let handshake = hello.into_stream(config.for_connection());
     drop(permit);
     handshake.await
 }

@@ -13,8 +13,7 @@
 use std::{
     collections::VecDeque,
     io,
-    net::SocketAddr,
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    os::unix::net::UnixStream,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -34,7 +33,10 @@ use super::{
 };
 use crate::{
     client::{AdoptedTls, LoopbackConnection},
-    cluster::driver::{BusSocket, ForwardingError},
+    cluster::{
+        ForwardedClient,
+        driver::{BusSocket, ForwardingError},
+    },
     origin::PeerAddr,
     os::tls::loaded,
     shared::client_permits::{MAX_CLIENTS, PermitKind},
@@ -94,11 +96,10 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         drop(permit);
         let tls = if tls.is_some() { AdoptedTls::Handshake } else { AdoptedTls::None };
         let socket = socket.into_std()?.into();
-        let connection = LoopbackConnection { socket, peer, tls, forwarder: None };
-        return context.loopback.adopt_client(connection);
+        return context.loopback.adopt_client(LoopbackConnection::new(socket, peer, tls));
     }
     let uses_tls = tls.is_some();
-    let mut client = establish(socket, &peer, tls, shared).await?;
+    let (mut client, names) = establish(socket, &peer, tls, shared).await?;
     if uses_tls && loaded::current().bus.is_none() {
         let line = "ERR TLS clients are only forwarded if the nodes have 'tls-cluster yes'";
         return Err(reject(&mut *client, line).await);
@@ -108,7 +109,8 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         return Err(reject(&mut *client, MAX_CLIENTS).await);
     };
     let limit = Duration::from_millis(shared.config().1.failover_timeout_ms());
-    let connecting = connect_to_primary(context, &mut group, remote, local);
+    let connecting =
+        connect_to_primary(context, &mut group, ForwardedClient { remote, local, names });
     let mut upstream = match timeout(limit.saturating_add(ELECTION_TIMEOUT), connecting).await {
         Ok(Ok(upstream)) => upstream,
         Ok(Err(line)) => return Err(reject(&mut *client, &line).await),
@@ -167,8 +169,7 @@ async fn replies_end(context: &DiscoveryContext, primary: NodeId) {
 async fn connect_to_primary(
     context: &DiscoveryContext,
     group: &mut watch::Receiver<Arc<GroupSnapshot>>,
-    remote: SocketAddr,
-    local: SocketAddr,
+    client: ForwardedClient,
 ) -> Result<Upstream, String> {
     let mut was_delayed = false;
     loop {
@@ -177,10 +178,10 @@ async fn connect_to_primary(
         if let Some(primary) = snapshot.primary() {
             let attempt = async {
                 if is_primary(&snapshot) {
-                    return Ok(connect_to_core(context, PeerAddr::Tcp { remote, local })?);
+                    return Ok(connect_to_core(context, client.clone())?);
                 }
                 let (bus, port) = (&context.cluster.bus, context.source_ports.take());
-                bus.forward_client(&primary.addresses, remote, local, port).await
+                bus.forward_client(&primary.addresses, client.clone(), port).await
             };
             let result = tokio::select! {
                 result = attempt => result,
@@ -189,7 +190,9 @@ async fn connect_to_primary(
             match result {
                 Ok(stream) => return Ok(Upstream { primary: primary.id, stream, was_delayed }),
                 Err(ForwardingError::Rejected(line)) => return Err(line),
-                Err(error) => tracing::debug!(%remote, %error, "The primary is not reachable"),
+                Err(error) => {
+                    tracing::debug!(remote = %client.remote, %error, "The primary is not reachable")
+                }
             }
         }
         was_delayed = true;
@@ -202,11 +205,15 @@ async fn connect_to_primary(
 
 /// Connects to a core for a client that was waiting when this node became the primary. Its socket
 /// cannot be passed on, because TLS may already have buffered its requests.
-fn connect_to_core(context: &DiscoveryContext, peer: PeerAddr) -> io::Result<Box<dyn BusSocket>> {
+fn connect_to_core(
+    context: &DiscoveryContext,
+    ForwardedClient { remote, local, names }: ForwardedClient,
+) -> io::Result<Box<dyn BusSocket>> {
     let (own_end, core_end) = UnixStream::pair()?;
     own_end.set_nonblocking(true)?;
-    let (socket, tls) = (OwnedFd::from(core_end), AdoptedTls::None);
-    context.loopback.adopt_client(LoopbackConnection { socket, peer, tls, forwarder: None })?;
+    let peer = PeerAddr::Tcp { remote, local };
+    let connection = LoopbackConnection::new(core_end.into(), peer, AdoptedTls::None);
+    context.loopback.adopt_client(LoopbackConnection { names, ..connection })?;
     Ok(Box::new(tokio::net::UnixStream::from_std(own_end)?))
 }
 

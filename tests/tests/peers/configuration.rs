@@ -36,10 +36,9 @@ const OTHER_ERRORS: [(&str, &str); 7] = [
 ];
 
 /// Parts of our error messages for features that are not supported yet.
-const NOT_YET: [&str; 6] = [
+const NOT_YET: [&str; 5] = [
     "not available yet",
     "with 'pool none' nothing is kept",
-    "do not name their users yet",
     "are read again by CONFIG SET",
     "are chosen by rustls",
     "with a passphrase are not supported",
@@ -160,12 +159,7 @@ fn unsupported_durability_or_security_settings_are_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("eagledb.conf");
     let path = file.to_str().expect("text");
-    for line in [
-        "tls-ciphers ALL",
-        "tls-key-file-pass secret",
-        "rename-command GET set",
-        "tls-auth-clients-user CN",
-    ] {
+    for line in ["tls-ciphers ALL", "tls-key-file-pass secret", "rename-command GET set"] {
         fs::write(&file, format!("# first\n{line}\n")).expect("written");
         let (code, printed) = run_eagledb(&[path]);
         let name = line.split(' ').next().expect("a name");
@@ -187,9 +181,7 @@ fn unsupported_durability_or_security_settings_are_rejected() {
     .expect("written");
     let node = ServerProcess::eagledb(&[path, "--shards", "1"]);
     let mut conn = connected(&node);
-    for (name, value) in
-        [("appendonly", "yes"), ("tls-ciphers", "ALL"), ("tls-auth-clients-user", "CN")]
-    {
+    for (name, value) in [("appendonly", "yes"), ("tls-ciphers", "ALL")] {
         let error = text(&conn.call(&["CONFIG", "SET", "timeout", "9", name, value]));
         let prefix = format!("ERR CONFIG SET failed (possibly related to argument '{name}') - ");
         assert!(

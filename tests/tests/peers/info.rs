@@ -6,8 +6,7 @@ use eagle_resp::RespValue;
 use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 
 /// The fields of Redis 8.8 that EagleDB lacks.
-const ONLY_REDIS_8: [&str; 26] = [
-    "acl_access_denied_tls_cert",
+const ONLY_REDIS_8: [&str; 25] = [
     "active_clients",
     "allocator_muzzy",
     "avg_pipeline_length",

@@ -4,7 +4,10 @@
 //! Each test generates its certificates.
 
 mod certificate_forms;
+mod chains;
 mod handshakes;
+mod logins;
+mod resumption;
 
 use std::{
     io::{Read, Write},
@@ -73,7 +76,17 @@ impl TestAuthority {
                 .expect("names");
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages = usages;
-        let certificate = params.signed_by(&key, &self.issuer).expect("signed");
+        self.issue(name, &params, &key, &self.issuer);
+    }
+
+    fn issue(
+        &self,
+        name: &str,
+        params: &CertificateParams,
+        key: &KeyPair,
+        issuer: &Issuer<'_, KeyPair>,
+    ) {
+        let certificate = params.signed_by(key, issuer).expect("signed");
         std::fs::write(self.path(&format!("{name}.crt")), certificate.pem()).expect("written");
         std::fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).expect("written");
     }

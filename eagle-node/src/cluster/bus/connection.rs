@@ -154,7 +154,7 @@ impl BusOptions {
             None => Box::new(stream),
             Some((_, client)) => {
                 let name = ServerName::try_from(at.host.clone()).map_err(io::Error::other)?;
-                Box::new(TlsConnector::from(Arc::clone(client)).connect(name, stream).await?)
+                Box::new(TlsConnector::from(client.for_connection()).connect(name, stream).await?)
             }
         };
         handshake::initiate(self, &mut *socket, endpoints, at).await?;
@@ -174,7 +174,7 @@ impl BusOptions {
         let mut socket: Box<dyn BusSocket> = match &loaded::current().bus {
             None => Box::new(stream),
             Some((server, _)) => {
-                Box::new(TlsAcceptor::from(Arc::clone(server)).accept(stream).await?)
+                Box::new(TlsAcceptor::from(server.for_connection()).accept(stream).await?)
             }
         };
         let AcceptedPeer { node, process, credentials } =

@@ -10,8 +10,9 @@
 //! ```
 //!
 //! The primary trusts the address because the sender is a member. It applies protected mode
-//! and the limit on failed logins to it, as for its own clients. A *core* is a thread that serves
-//! one shard and its own clients.
+//! and the limit on failed logins to it, as for its own clients. Likewise, it applies its own
+//! `tls-auth-clients-user` to the names in the client's certificate, which the sender has verified.
+//! A *core* is a thread that serves one shard and its own clients.
 //!
 //! The connection must not outlive the client's. Otherwise a blocked command pops an element that
 //! nobody receives, or a late request overwrites a newer write. So the forwarding node closes with
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{
     client::{AdoptedTls, LoopbackConnection},
-    cluster::{ClusterRequest, ClusterResponse, NodeAddress},
+    cluster::{ClusterRequest, ClusterResponse, ForwardedClient, NodeAddress},
     origin::PeerAddr,
     topology::{NodeEndpoints, NodeId},
 };
@@ -55,13 +56,12 @@ pub(crate) enum ForwardingError {
 }
 
 impl BusOptions {
-    /// Opens a connection to the primary for the client at `remote`, which has connected to
-    /// `local`. It prefers `source_port`, and has no timeout of its own.
+    /// Opens a connection to the primary for a client. It prefers `source_port`, and has no timeout
+    /// of its own.
     pub(crate) async fn forward_client(
         &self,
         primary: &NodeEndpoints,
-        remote: SocketAddr,
-        local: SocketAddr,
+        client: ForwardedClient,
         source_port: Option<u16>,
     ) -> Result<Box<dyn BusSocket>, ForwardingError> {
         let at = NodeAddress { host: primary.host.clone(), port: primary.bus_port };
@@ -69,7 +69,7 @@ impl BusOptions {
         // After an ordinary close, or a crash, the kernel would go on retransmitting requests.
         SockRef::from(&socket.descriptor()).set_linger(Some(Duration::ZERO))?;
         // The cluster ID is 0: the receiver checks the sender's node ID instead.
-        let request = BusFrame::Request(ClusterRequest::ForwardClient { remote, local }).encode(0);
+        let request = BusFrame::Request(ClusterRequest::ForwardClient(client)).encode(0);
         write_frame(&mut socket, &request, &self.traffic).await?;
         match read_frame(&mut socket, &self.traffic).await?.1 {
             BusFrame::Response(ClusterResponse::Done) => {
@@ -89,7 +89,7 @@ impl BusOptions {
 pub(super) async fn accept_client(
     mut connection: BusConnection,
     from: NodeId,
-    (remote, local): (SocketAddr, SocketAddr),
+    ForwardedClient { remote, local, names }: ForwardedClient,
     inbound: &InboundRelay,
 ) -> io::Result<()> {
     let (shared, config) = (&inbound.shared, inbound.shared.config().1);
@@ -114,8 +114,11 @@ pub(super) async fn accept_client(
     let peer = PeerAddr::Tcp { remote: client_address(remote, connection.endpoints.1), local };
     // The sender waits for the response, so no request of the client has been read here.
     let (socket, tls) = connection.socket.into_parts()?;
+    // A node forwards TLS clients only with TLS, so no other sender can have verified a client.
+    let names = names.filter(|_| tls.is_some());
     let tls = tls.map_or(AdoptedTls::None, |tls| AdoptedTls::Established(Box::new(tls)));
-    inbound.loopback.adopt_client(LoopbackConnection { socket, peer, tls, forwarder: Some(from) })
+    let forwarder = Some(from);
+    inbound.loopback.adopt_client(LoopbackConnection { socket, peer, tls, forwarder, names })
 }
 
 /// The address of a forwarded client as seen from this host. One on the forwarding node's loopback

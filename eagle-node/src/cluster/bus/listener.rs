@@ -189,10 +189,10 @@ async fn serve(
         let access = bus.admission.access_of(&connection.credentials, Instant::now());
         let access = access.map_err(denied)?;
         let event = match (frame, connection.node) {
-            (BusFrame::Request(ClusterRequest::ForwardClient { remote, local }), Some(node))
+            (BusFrame::Request(ClusterRequest::ForwardClient(client)), Some(node))
                 if access == PeerAccess::Full =>
             {
-                return forwarding::accept_client(connection, node, (remote, local), inbound).await;
+                return forwarding::accept_client(connection, node, client, inbound).await;
             }
             (BusFrame::Request(request), node) => {
                 let peer = (access, node.is_some_and(|node| bus.admission.is_member(node)));

@@ -33,9 +33,7 @@ pub(super) async fn respond(
         (_, ClusterRequest::Status) => submit(request, remote, events).await?,
         (PeerAccess::FormerMember, _) => ClusterResponse::Rejected(REMOVED.to_owned()),
         // Nodes repeat these.
-        (_, ClusterRequest::Join(_) | ClusterRequest::ForwardClient { .. }) => {
-            ClusterResponse::Busy
-        }
+        (_, ClusterRequest::Join(_) | ClusterRequest::ForwardClient(_)) => ClusterResponse::Busy,
         _ => ClusterResponse::Rejected(UNCONFIRMED.to_owned()),
     };
     if let ClusterResponse::Status(status) = &mut response
@@ -92,6 +90,6 @@ fn describe_change(request: &ClusterRequest) -> Option<String> {
         ClusterRequest::Identify
         | ClusterRequest::IsMember { .. }
         | ClusterRequest::Status
-        | ClusterRequest::ForwardClient { .. } => return None,
+        | ClusterRequest::ForwardClient(_) => return None,
     })
 }

@@ -11,8 +11,6 @@ const I32: i64 = i32::MAX as i64;
 const U32: i64 = u32::MAX as i64;
 const MAX: i64 = i64::MAX;
 
-const NO_TLS_USER: &str =
-    "clients' certificates do not name their users yet, so the only value is 'off'";
 const NO_TLS_CIPHERS: &str = "ciphers and key exchange are chosen by rustls, so the value cannot \
                               be changed; remove the directive";
 const NO_TLS_PASS: &str = "keys with a passphrase are not supported; write the key without, into a \
@@ -21,8 +19,6 @@ const NO_TLS_PASS: &str = "keys with a passphrase are not supported; write the k
 /// The unsupported directives come first.
 #[rustfmt::skip]
 pub(super) const INERT: &[DirectiveSpec] = &[
-    unsupported("tls-auth-clients-user", ValueFormat::Choice(&["CN", "URI", "off"]), "off",
-        NO_TLS_USER),
     unsupported("tls-ciphers", ValueFormat::Text, "", NO_TLS_CIPHERS),
     unsupported("tls-ciphersuites", ValueFormat::Text, "", NO_TLS_CIPHERS),
     unsupported("tls-client-key-file-pass", ValueFormat::Text, "", NO_TLS_PASS),
@@ -151,8 +147,6 @@ pub(super) const INERT: &[DirectiveSpec] = &[
     inert("syslog-enabled", ValueFormat::Flag, "no").startup_only(),
     inert("syslog-facility", ValueFormat::Text, "local0").startup_only(),
     inert("syslog-ident", ValueFormat::Text, "redis").startup_only(),
-    inert("tls-session-cache-size", ValueFormat::Integer(0, I32), "20480"),
-    inert("tls-session-cache-timeout", ValueFormat::Integer(0, I32), "300"),
     inert("use-exit-on-panic", ValueFormat::Flag, "no").hidden(),
     inert("vset-force-single-threaded-execution", ValueFormat::Flag, "no"),
     inert("watchdog-period", ValueFormat::Integer(0, I32), "0").hidden(),

@@ -7,8 +7,9 @@
 
 use super::{ConfigField, DirectiveSpec, fixed, live};
 use crate::config::{
-    AllowedClients, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel, OomScoreAdj,
-    PipelineOrder, PoolMode, SupervisorMode, SyncMode, format::ValueFormat, grammar::CustomSyntax,
+    AllowedClients, CertificateUserField, EndpointType, EvictionPolicy, IoBackendChoice, LogLevel,
+    OomScoreAdj, PipelineOrder, PoolMode, SupervisorMode, SyncMode, format::ValueFormat,
+    grammar::CustomSyntax,
 };
 
 const I32: i64 = i32::MAX as i64;
@@ -48,6 +49,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "whether clients need a certificate").needs_runtime()
         .long("Whether clients of tls-port need a certificate. With 'optional', a client may have \
                none, but a wrong one is refused. The cluster port always demands one."),
+    live("tls-auth-clients-user", ValueFormat::Choice(CertificateUserField::NAMES), "off",
+        ConfigField::CertificateUser,
+        "name in a client's certificate that logs it in").needs_runtime()
+        .long("Log a client in as the user that its certificate names, without a password. 'CN' is \
+               the common name, and 'URI' the first URI among its alternative names that is an \
+               enabled user. Without such a user, the client starts as 'default'."),
     live("tls-protocols", ValueFormat::Text, "", ConfigField::Text(field!(tls.protocols)),
         "allowed versions of TLS, \"\" for 1.2 and 1.3").needs_runtime()
         .long("The versions of TLS that may be used: \"TLSv1.2 TLSv1.3\" or one of them. \"\" \
@@ -61,6 +68,16 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "let returning clients resume their TLS session").needs_runtime()
         .long("Let a client that connects again resume its TLS session. This makes the handshake \
                cheaper."),
+    live("tls-session-cache-timeout", ValueFormat::Integer(0, I32), "300",
+        ConfigField::U32(field!(tls.session_timeout_s)),
+        "seconds for which a TLS session can be resumed").needs_runtime()
+        .long("For how many seconds after its full handshake a session can be resumed. It ends \
+               earlier if a certificate of the peer's chain expires. 0 is two hours."),
+    live("tls-session-cache-size", ValueFormat::Integer(0, I32), "20480",
+        ConfigField::U32(field!(tls.session_cache_size)),
+        "TLS sessions that are kept for clients without tickets").needs_runtime()
+        .long("How many sessions the server keeps for clients of TLS 1.2 that take no session \
+               tickets. Other clients keep their sessions themselves. 0 is no limit."),
     live("tls-client-cert-file", ValueFormat::Text, "",
         ConfigField::Text(field!(tls.client_cert_file)),
         "certificate for connections to other servers, PEM").needs_runtime()

@@ -278,7 +278,7 @@ impl Core {
                 return line.into_bytes();
             }
         };
-        self.log_denial(session, row.spec, reason, [object, &name], now);
+        self.log_denial(session, row.spec.name, reason, [object, &name], now);
         line
     }
 }

@@ -68,8 +68,11 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
         return Err(io::Error::other("this node knows no primary"));
     }
     let tls = client.detect_tls(&context.node).await?;
-    let session = SentinelSession::new(&client, tls.is_some(), shared);
-    let stream = establish(client.socket, &session.peer, tls, shared).await?;
+    let mut session = SentinelSession::new(&client, tls.is_some(), shared);
+    let (stream, names) = establish(client.socket, &session.peer, tls, shared).await?;
+    if let Some(names) = names {
+        session.log_in_by_certificate(&names, context);
+    }
     let (decoder, input, output) = (Decoder::new(), Vec::new(), Vec::new());
     let mut connection = SentinelConnection { stream, session, decoder, input, output };
     let mut group = context.group.subscribe();

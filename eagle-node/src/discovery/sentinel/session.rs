@@ -15,7 +15,10 @@ use super::{
     subcommands,
 };
 use crate::{
-    acl::{AclUser, DEFAULT_USER, login::LoginRecord},
+    acl::{
+        AclUser, DEFAULT_USER,
+        login::{CertificateNames, LoginRecord},
+    },
     audit::{self, AuditActor, AuditOutcome},
     config::Config,
     core::connection::cross_protocol::is_http,
@@ -118,6 +121,19 @@ impl SentinelSession {
             name: Vec::new(),
             library: Default::default(),
             subscriptions: Subscriptions::default(),
+        }
+    }
+
+    /// Applies `tls-auth-clients-user`.
+    pub(super) fn log_in_by_certificate(
+        &mut self,
+        names: &CertificateNames,
+        context: &DiscoveryContext,
+    ) {
+        let (now_us, config) = (context.node.clock.mono_us(), context.node.shared.config().1);
+        if let Some(Ok(user)) = config.acl.find_certificate_user(names, config.tls.user_field) {
+            self.user = Some(Arc::clone(user));
+            self.login = LoginRecord::by_certificate(now_us);
         }
     }
 

@@ -10,11 +10,10 @@ use std::{
     time::Instant,
 };
 
-use rustls::{ClientConfig, ServerConfig};
-
 use super::{
     certificates::{self, TLS_CLUSTER_DIRECTIVE, TLS_REPLICATION_DIRECTIVE, TlsError},
-    x509::earliest_expiry,
+    endpoint::{AcceptorConfig, ConnectorConfig},
+    fields::earliest_expiry,
 };
 use crate::{
     config::{Config, TlsSettings},
@@ -32,11 +31,11 @@ pub(crate) fn current() -> Arc<LoadedTls> {
 #[derive(Debug, Default)]
 pub(crate) struct LoadedTls {
     /// For clients.
-    pub(crate) port: Option<Arc<ServerConfig>>,
+    pub(crate) port: Option<Arc<AcceptorConfig>>,
     /// For both ends of the cluster bus.
-    pub(crate) bus: Option<(Arc<ServerConfig>, Arc<ClientConfig>)>,
+    pub(crate) bus: Option<(Arc<AcceptorConfig>, Arc<ConnectorConfig>)>,
     /// For other connections to servers.
-    pub(crate) outgoing: Option<Arc<ClientConfig>>,
+    pub(crate) outgoing: Option<Arc<ConnectorConfig>>,
     /// When the server's chain, the client's chain and the CAs first expire, in Unix seconds, or 0.
     pub(crate) expiries: [u64; 3],
     /// That of the files, before they were loaded.

@@ -11,18 +11,36 @@
 //! event loop iteration takes a few (`CoreLoop::advance_handshakes`). Invariants: none of the
 //! core's output is encrypted before the handshake is done, and output is reported as sent only
 //! when all of its ciphertext was.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `certificates` | reads the files that the `tls-*` directives name |
+//! | `loaded` | the configurations in use, and their reload |
+//! | `endpoint` | makes the rustls configuration of each connection |
+//! | `trust`, `name_constraints` | the rules for a peer's chain |
+//! | `verifier` | applies them in a handshake |
+//! | `resumption` | tickets, cached sessions, and when they end |
+//! | `fields` | the parsed fields of a certificate |
+//! | `provider` | the cryptography |
+//! | `rejection` | why a certificate was refused, for the log |
 
 pub(crate) mod certificates;
+pub(crate) mod endpoint;
+pub(crate) mod fields;
 pub(crate) mod loaded;
+mod name_constraints;
 mod provider;
 pub(crate) mod rejection;
-mod x509;
+mod resumption;
+mod trust;
+mod verifier;
 
 use std::io::{self, BufRead, IoSlice, Read, Write};
 
-use rustls::{HandshakeKind, ServerConfig, ServerConnection};
+use rustls::{HandshakeKind, ServerConnection};
 
-use crate::core::connection::replies::WriteProgress;
+use self::endpoint::AcceptorConfig;
+use crate::{acl::login::CertificateNames, core::connection::replies::WriteProgress};
 
 /// The most sends of one call of [`TlsSession::write_slices`], so that others get their turn.
 const WRITES_PER_TURN: usize = 4;
@@ -61,8 +79,8 @@ impl TlsSession {
     ///
     /// # Errors
     /// rustls rejects the configuration.
-    pub(crate) fn new(config: std::sync::Arc<ServerConfig>) -> Result<Self, rustls::Error> {
-        ServerConnection::new(config).map(Self::from_connection)
+    pub(crate) fn new(config: &AcceptorConfig) -> Result<Self, rustls::Error> {
+        ServerConnection::new(config.for_connection()).map(Self::from_connection)
     }
 
     /// Creates the session for a connection that has no unread plaintext.
@@ -87,6 +105,11 @@ impl TlsSession {
             }
             kind => kind.is_some(),
         }
+    }
+
+    /// The names in the client's certificate, if it has presented one.
+    pub(crate) fn peer_names(&self) -> Option<CertificateNames> {
+        fields::peer_names(&self.connection)
     }
 
     /// Its approximate memory while it is idle, in bytes.

@@ -1,8 +1,7 @@
 //! The crypto provider of rustls: ring, which only needs a C compiler, and RustCrypto for the ECDSA
 //! variants that ring lacks. Those are P-521, and SHA-512 with the other curves.
 //!
-//! RustCrypto is slower, so ring's signature schemes come first. Cipher suites and key exchange
-//! are the rustls defaults.
+//! RustCrypto is slower, so ring's algorithms come first. The cipher suites are those of rustls.
 
 use std::sync::{Arc, LazyLock};
 
@@ -11,8 +10,11 @@ use p521::{
     pkcs8::DecodePrivateKey as _,
 };
 use rustls::{
-    SignatureAlgorithm, SignatureScheme,
-    crypto::{CryptoProvider, KeyProvider, ring},
+    CipherSuiteCommon, NamedGroup, PeerMisbehaved, SignatureAlgorithm, SignatureScheme,
+    SupportedCipherSuite, Tls12CipherSuite,
+    crypto::{
+        ActiveKeyExchange, CryptoProvider, KeyProvider, SharedSecret, SupportedKxGroup, ring,
+    },
     pki_types::{
         AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm,
         SubjectPublicKeyInfoDer, alg_id,
@@ -36,6 +38,7 @@ const P521_SHA384: &dyn SignatureVerificationAlgorithm =
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = CryptoProvider { key_provider: &KeyLoader, ..ring::default_provider() };
+    provider.cipher_suites.iter_mut().for_each(remove_record_limit);
     let algorithms = &mut provider.signature_verification_algorithms;
     algorithms.all = [algorithms.all, WITH_SHA512, &[P521_SHA256, P521_SHA384]].concat().leak();
     let mut mapping = algorithms.mapping.to_vec();
@@ -54,6 +57,28 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
+}
+
+/// The provider for connections to other servers. With TLS 1.2, a server can only use its P-521 key
+/// if the client lists that curve for the key exchange too (RFC 8422, section 5.1). Clients are not
+/// offered it, because one that prefers it would cost its core milliseconds.
+pub(super) fn outgoing_provider() -> Arc<CryptoProvider> {
+    let mut provider = CryptoProvider::clone(&PROVIDER);
+    provider.kx_groups.push(&P521Group);
+    Arc::new(provider)
+}
+
+/// After 2^24 records with AES-GCM, rustls changes the keys. TLS 1.2 cannot do that, so rustls
+/// would close the connection, and discard the replies to commands that have run. OpenSSL goes on.
+///
+/// The limit keeps the chance of telling the ciphertext from random bytes below 2^-60. Without it,
+/// that chance is about 2^-40 after 2^34 full records, which are 256 TiB on one connection.
+fn remove_record_limit(suite: &mut SupportedCipherSuite) {
+    if let SupportedCipherSuite::Tls12(limited) = *suite {
+        let common = CipherSuiteCommon { confidentiality_limit: u64::MAX, ..limited.common };
+        let unlimited = Tls12CipherSuite { common, ..*limited };
+        *suite = SupportedCipherSuite::Tls12(Box::leak(Box::new(unlimited)));
+    }
 }
 
 #[derive(Debug)]
@@ -162,5 +187,67 @@ impl Signer for P521Key {
 
     fn scheme(&self) -> SignatureScheme {
         P521_SCHEME
+    }
+}
+
+#[derive(Debug)]
+struct P521Group;
+
+impl SupportedKxGroup for P521Group {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
+        let mut bytes = [0; 66];
+        PROVIDER.secure_random.fill(&mut bytes)?;
+        // Of the numbers with 521 bits, about one in 2^262 is no valid key.
+        bytes[0] &= 1;
+        let secret = p521::SecretKey::from_slice(&bytes)
+            .map_err(|_| rustls::Error::FailedToGetRandomBytes)?;
+        let public = p521::ecdsa::VerifyingKey::from(secret.public_key()).to_sec1_point(false);
+        Ok(Box::new(P521Exchange { secret, public: public.as_bytes().to_vec() }))
+    }
+
+    fn name(&self) -> NamedGroup {
+        NamedGroup::secp521r1
+    }
+}
+
+struct P521Exchange {
+    secret: p521::SecretKey,
+    public: Vec<u8>,
+}
+
+impl ActiveKeyExchange for P521Exchange {
+    fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, rustls::Error> {
+        let peer =
+            p521::PublicKey::from_sec1_bytes(peer).map_err(|_| PeerMisbehaved::InvalidKeyShare)?;
+        Ok(SharedSecret::from(&self.secret.diffie_hellman(&peer).raw_secret_bytes()[..]))
+    }
+
+    fn pub_key(&self) -> &[u8] {
+        &self.public
+    }
+
+    fn group(&self) -> NamedGroup {
+        NamedGroup::secp521r1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tls13_limits_its_records() {
+        // It changes its keys at the limit. TLS 1.2 would close the connection.
+        for provider in [provider(), outgoing_provider()] {
+            let (mut tls12, mut tls13) = (Vec::new(), Vec::new());
+            for suite in &provider.cipher_suites {
+                match suite {
+                    SupportedCipherSuite::Tls12(it) => tls12.push(it.common.confidentiality_limit),
+                    SupportedCipherSuite::Tls13(it) => tls13.push(it.common.confidentiality_limit),
+                }
+            }
+            assert_eq!(tls12, [u64::MAX; 6]);
+            assert!(tls13.contains(&(1 << 24)));
+        }
     }
 }

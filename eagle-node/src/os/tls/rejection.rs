@@ -1,10 +1,10 @@
-//! Explains why a certificate is refused that OpenSSL would accept, and how to replace it.
+//! Explains why a certificate is refused, and how to replace it.
 
 use std::{io, sync::Arc};
 
 use rustls::{CertificateError, OtherError};
 
-use super::x509::{CertificateFields, display_name};
+use super::fields::CertificateFields;
 
 /// It keeps the certificate's key, subject and other extensions.
 pub(super) const SIGN_AGAIN: &str = "sign it again with `openssl x509 -x509toreq -in old.crt -key \
@@ -13,6 +13,9 @@ pub(super) const SIGN_AGAIN: &str = "sign it again with `openssl x509 -x509toreq
 /// The remedy for a key of an unsupported type.
 pub(super) const REPLACE_KEY: &str = "replace the unsupported key with one from `openssl genpkey \
     -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out new.key`, and sign with -sha256";
+/// The remedy for a certificate that OpenSSL would refuse too.
+pub(super) const REPLACE_CERTIFICATE: &str =
+    "replace it, or use a certificate whose chain does not include it";
 
 /// A problem with a certificate, which it names.
 #[derive(Debug, thiserror::Error)]
@@ -22,9 +25,49 @@ pub(crate) struct CertificateProblem {
     pub(crate) remedy: &'static str,
 }
 
+/// The error that names a certificate, what is wrong with it, and a remedy.
+pub(super) fn refuse(
+    fields: &CertificateFields,
+    reason: &str,
+    remedy: &'static str,
+) -> rustls::Error {
+    let [subject, issuer] = fields.display_names();
+    let problem = format!("the certificate {subject} of issuer {issuer} {reason}");
+    CertificateError::Other(OtherError(Arc::new(CertificateProblem { problem, remedy }))).into()
+}
+
+/// Converts the reason why webpki has found no path. The variant decides which alert the peer gets.
+pub(super) fn explain_path_error(error: webpki::Error, certificate: &[u8]) -> rustls::Error {
+    let cause = match error {
+        webpki::Error::CertExpired { time, not_after } => {
+            CertificateError::ExpiredContext { time, not_after }
+        }
+        webpki::Error::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
+        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        webpki::Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
+        webpki::Error::UnsupportedSignatureAlgorithmContext(context) => {
+            CertificateError::UnsupportedSignatureAlgorithmContext {
+                signature_algorithm_id: context.signature_algorithm_id,
+                supported_algorithms: context.supported_algorithms,
+            }
+        }
+        webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(context) => {
+            CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
+                signature_algorithm_id: context.signature_algorithm_id,
+                public_key_algorithm_id: context.public_key_algorithm_id,
+            }
+        }
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    };
+    explain(cause.into(), certificate)
+}
+
 /// Replaces an error about the form of a certificate with one that names it, and a remedy.
 pub(super) fn explain(error: rustls::Error, certificate: &[u8]) -> rustls::Error {
-    let (rustls::Error::InvalidCertificate(cause), Some(fields)) =
+    let (rustls::Error::InvalidCertificate(cause), Ok(fields)) =
         (&error, CertificateFields::parse(certificate))
     else {
         return error;
@@ -37,19 +80,21 @@ pub(super) fn explain(error: rustls::Error, certificate: &[u8]) -> rustls::Error
             ("or one in its chain has an unsupported key type", REPLACE_KEY)
         }
         // rustls has no variants for these errors of webpki.
-        CertificateError::Other(other) => match other.to_string().as_str() {
-            "UnsupportedCertVersion" => ("is not of X.509 version 3", SIGN_AGAIN),
-            "CaUsedAsEndEntity" => ("has CA:TRUE, and is not itself a trusted CA", SIGN_AGAIN),
+        CertificateError::Other(other) => match other.0.downcast_ref() {
+            Some(webpki::Error::UnsupportedCertVersion) => {
+                ("is not of X.509 version 3", SIGN_AGAIN)
+            }
+            Some(webpki::Error::CaUsedAsEndEntity) => {
+                ("has CA:TRUE, and is not itself a trusted CA", SIGN_AGAIN)
+            }
             _ => return error,
         },
         _ => return error,
     };
-    let [subject, issuer] = [fields.subject, fields.issuer].map(display_name);
-    let problem = format!("the certificate {subject} of issuer {issuer} {reason}");
-    CertificateError::Other(OtherError(Arc::new(CertificateProblem { problem, remedy }))).into()
+    refuse(&fields, reason, remedy)
 }
 
-/// What [`explain`] has put into an error.
+/// What [`refuse`] has put into an error.
 pub(super) fn problem_of(error: &rustls::Error) -> Option<&CertificateProblem> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),

@@ -16,7 +16,6 @@ use crate::{
     },
     origin::{PeerAddr, TurnTime},
     os::{listener::ListenSocket, tls::TlsSession},
-    topology::NodeId,
 };
 
 /// A listener and the state of its accept operation.
@@ -91,19 +90,19 @@ impl CoreLoop {
 
     /// Accepts pending connections from the node's own threads, and the clients of `primary-port`.
     pub(super) fn accept_loopback(&mut self, now: TurnTime) {
-        while let Ok(LoopbackConnection { socket, peer, tls, forwarder }) = self.loopback.try_recv()
-        {
+        while let Ok(connection) = self.loopback.try_recv() {
             if self.is_draining {
                 continue;
             }
-            if !matches!(peer, PeerAddr::Internal { .. }) {
+            if !matches!(connection.peer, PeerAddr::Internal { .. }) {
                 // If the node was deposed meanwhile, the core may have closed its clients already.
                 let group = self.handles.shared.failover_group();
                 if group.is_some_and(|group| group.primary == Some(group.me)) {
-                    self.add_client(socket, peer, tls, forwarder, now);
+                    self.add_client(connection, now);
                 }
                 continue;
             }
+            let LoopbackConnection { socket, peer, .. } = connection;
             let fd = socket.as_raw_fd();
             let conn = self.connections.insert(socket, None);
             self.core.step(CoreEvent::Accepted { conn, peer, fd }, now, &mut self.actions);
@@ -118,17 +117,11 @@ impl CoreLoop {
         // Without a peer, the client has already disconnected.
         let Ok(peer) = peer_of(&socket) else { return };
         let tls = if is_tls { AdoptedTls::Handshake } else { AdoptedTls::None };
-        self.add_client(socket, peer, tls, None, now);
+        self.add_client(LoopbackConnection::new(socket, peer, tls), now);
     }
 
-    fn add_client(
-        &mut self,
-        socket: OwnedFd,
-        peer: PeerAddr,
-        tls: AdoptedTls,
-        forwarder: Option<NodeId>,
-        now: TurnTime,
-    ) {
+    fn add_client(&mut self, connection: LoopbackConnection, now: TurnTime) {
+        let LoopbackConnection { socket, peer, tls, forwarder, names } = connection;
         let (fd, is_tls) = (socket.as_raw_fd(), !matches!(tls, AdoptedTls::None));
         let tls = match tls {
             AdoptedTls::Established(tls) => Ok(Some(Box::new(TlsSession::from_connection(*tls)))),
@@ -144,6 +137,9 @@ impl CoreLoop {
         }
         self.core.step(CoreEvent::Accepted { conn, peer, fd }, now, &mut self.actions);
         failover_group::set_forwarder(&mut self.core, conn, forwarder);
+        if let Some(names) = &names {
+            self.core.step(CoreEvent::CertificateVerified { conn, names }, now, &mut self.actions);
+        }
         set_tls_memory(&mut self.core, conn, tls_bytes);
         self.arm_receive(conn);
     }

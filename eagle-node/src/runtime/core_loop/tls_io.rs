@@ -6,6 +6,7 @@ use std::io;
 
 use super::{super::socket_io::SocketReader, CoreLoop};
 use crate::{
+    config::CertificateUserField,
     core::{
         Core,
         connection::client_eviction::set_tls_memory,
@@ -76,7 +77,7 @@ impl CoreLoop {
         }
         // `None` if the port was closed while the connection arrived.
         let tls_config = loaded::current().port.clone().ok_or(ConnectionRejected)?;
-        match TlsSession::new(tls_config) {
+        match TlsSession::new(&tls_config) {
             Ok(tls) => Ok(Some(Box::new(tls))),
             Err(error) => {
                 tracing::warn!(%error, "TLS handshake with a client failed");
@@ -123,10 +124,17 @@ impl CoreLoop {
             return self.connections.close(conn);
         }
         let Some(tls) = &mut connection.tls else { return };
-        let queued = tls.take_queued();
+        let (queued, was_handshaking) = (tls.take_queued(), tls.is_handshaking());
         let result = tls.decrypt(&queued, |record| self.plaintext.extend_from_slice(record));
         let result = result.map(|has_eof| has_eof || connection.has_eof);
         set_tls_memory(&mut self.core, conn, tls.memory());
+        if was_handshaking
+            && !tls.is_handshaking()
+            && self.core.config().tls.user_field != CertificateUserField::Off
+            && let Some(names) = &tls.peer_names()
+        {
+            self.core.step(CoreEvent::CertificateVerified { conn, names }, now, &mut self.actions);
+        }
         self.on_decrypted(conn, result, now);
         self.arm_receive(conn);
     }

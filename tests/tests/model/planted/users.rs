@@ -26,7 +26,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a login from before a node has caught up is not verified again",
         file: "eagle-node/src/acl/login.rs",
-        original: "current.accepts_hash(&login.password)",
+        original: "login.is_accepted_by(current)",
         mutated: "true",
         found_by: GROUP_FAULTS,
     },

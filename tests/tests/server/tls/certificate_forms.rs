@@ -56,20 +56,20 @@ const REFUSED: &[&str] = &[
     "root; leaves; sign pinned ca FALSE; sign client pinned FALSE; cat pinned.crt >>ca.crt",
 ];
 
-struct CertificateFiles(TempDir);
+pub(super) struct CertificateFiles(pub(super) TempDir);
 
 impl CertificateFiles {
-    fn new(form: &str) -> Self {
+    pub(super) fn new(form: &str) -> Self {
         let files = Self(TempDir::new().expect("a directory"));
         files.change(form);
         files
     }
 
-    fn change(&self, script: &str) {
+    pub(super) fn change(&self, script: &str) {
         run(Command::new("bash").arg("-ec").arg([FUNCTIONS, script].concat()).current_dir(&self.0));
     }
 
-    fn options(&self, port: u16) -> String {
+    pub(super) fn options(&self, port: u16) -> String {
         let dir = self.0.path().display();
         format!(
             "--tls-port {port} --tls-cert-file {dir}/server.crt --tls-key-file {dir}/server.key \
@@ -77,14 +77,14 @@ impl CertificateFiles {
         )
     }
 
-    fn start(&self, binary: &Path, protocol: &str) -> (ServerProcess, u16) {
+    pub(super) fn start(&self, binary: &Path, protocol: &str) -> (ServerProcess, u16) {
         let port = free_port();
         let own = if binary == eagledb_path() { " --pool none --shards 1" } else { "" };
         let options = format!("{} --tls-protocols {protocol}{own}", self.options(port));
         (ServerProcess::start(binary, &Vec::from_iter(options.split(' '))), port)
     }
 
-    fn is_served(&self, port: u16) -> bool {
+    pub(super) fn is_served(&self, port: u16) -> bool {
         let line =
             format!("-p {port} --tls --cacert root.crt --cert client.crt --key client.key PING");
         let output = Command::new("redis-cli").args(line.split(' ')).current_dir(&self.0).output();
