@@ -13,6 +13,7 @@ use super::channels::write_subscriber_pong;
 use crate::{
     acl::{AclUser, DEFAULT_USER, NODE_USER, log::DenialReason, login::LoginRecord},
     audit::AuditActor,
+    config::Config,
     core::{
         Core,
         call::{NodeCall, NodeHandler},

@@ -10,6 +10,7 @@ use crate::{
         self,
         login::{CertificateNames, LoginRecord},
     },
+    audit::{self, AuditActor},
     core::{
         Core,
         cluster::failover_group,
@@ -123,6 +124,9 @@ impl Core {
                 session.access.login = Some(LoginRecord::by_certificate(now.mono_us).into());
             }
             Some(Err(name)) => {
+                let actor =
+                    AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
+                audit::record_failed_login(&actor.with_user(name), "CERTIFICATE", "WRONGUSER");
                 let reason = acl::log::DenialReason::Certificate;
                 self.log_denial(&session, "NULL", reason, [b"", name], now);
             }

@@ -20,7 +20,7 @@ use eagle_tests::{
     group_ports::{GROUP_NAME, GroupWithPorts},
     http,
     ports::{free_port, free_ports},
-    process::ServerProcess,
+    process::{ServerProcess, run_eagledb},
     raw_client::{RawClient, encode},
     wait::wait_for,
 };
@@ -314,6 +314,11 @@ fn a_password_protects_all_ports_of_a_cluster_node() {
         setup.start(&format!("--cluster-enabled yes --cluster-port {bus} --shard-ports {shards}"));
     log_in(&server).run_pipeline(["CLUSTER ADDSLOTSRANGE 0 16383"]);
     check(&setup, &[&server], admin, 5);
+    // The cluster port has its own protocol. `failover_group::admission` tries it with nodes.
+    let status = ["cluster", "status", "--json", "--cluster-port", &bus.to_string()];
+    let (code, text) = run_eagledb(&status);
+    assert!(code == 2 && text.contains("needs the current password"), "{text}");
+    assert_eq!(run_eagledb(&[&status[..], &["-a", PASSWORD]].concat()).0, 0);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use crate::{
     config::{Config, logins::PlainLogin},
     origin::PeerAddr,
     os::entropy::entropy,
-    shared::login_limiter::LoginLimiter,
+    shared::logins::LoginLimiter,
     topology::{NodeId, NodeKey, NodePublicKey, Topology},
 };
 

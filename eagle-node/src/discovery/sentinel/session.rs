@@ -131,9 +131,16 @@ impl SentinelSession {
         context: &DiscoveryContext,
     ) {
         let (now_us, config) = (context.node.clock.mono_us(), context.node.shared.config().1);
-        if let Some(Ok(user)) = config.acl.find_certificate_user(names, config.tls.user_field) {
-            self.user = Some(Arc::clone(user));
-            self.login = LoginRecord::by_certificate(now_us);
+        match config.acl.find_certificate_user(names, config.tls.user_field) {
+            Some(Ok(user)) => {
+                self.user = Some(Arc::clone(user));
+                self.login = LoginRecord::by_certificate(now_us);
+            }
+            Some(Err(name)) => {
+                let actor = self.audit_actor().with_user(name);
+                audit::record_failed_login(&actor, "CERTIFICATE", "WRONGUSER");
+            }
+            None => {}
         }
     }
 

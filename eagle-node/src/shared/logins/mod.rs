@@ -11,7 +11,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-pub(super) use self::limiter::LoginLimiter;
+pub(crate) use self::limiter::LoginLimiter;
 use super::SharedState;
 use crate::{
     acl::{
