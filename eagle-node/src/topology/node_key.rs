@@ -1,8 +1,8 @@
 //! The Ed25519 key pair by which a member proves its identity to the others.
 //!
-//! The private key stays in the node's `nodes.conf`, and the topology has the public key. So members
-//! share no secret: a new password or `cluster-secret` does not affect them, and a removed node
-//! keeps nothing with which it could pass for another.
+//! The private key stays in the node's `nodes.conf`, and the topology has the public key. So
+//! members share no secret: a new password or `cluster-secret` does not affect them, and a removed
+//! node keeps nothing with which it could pass for another.
 
 use std::{fmt, io};
 

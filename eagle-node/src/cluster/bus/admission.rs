@@ -348,6 +348,7 @@ mod tests {
 
     #[test]
     fn a_member_needs_its_own_key_which_counts_until_it_has_left_the_raft_group() {
+        // Node 4 is forgotten. Afterwards it may only read the status.
         for (raft_nodes, former) in
             [(&[1, 2, 3, 4][..], PeerAccess::Full), (&[1, 2, 3], PeerAccess::FormerMember)]
         {
@@ -365,6 +366,7 @@ mod tests {
 
     #[test]
     fn before_the_finalization_an_id_admits_only_while_its_member_is_silent() {
+        // Node 2 uses a key, and node 3 runs 0.4.0. Nobody gets in as this node or an unknown one.
         let (admission, now) = (admission("3".parse().unwrap(), &[1, 2, 3]), Instant::now());
         let admits = |node, seed, at| admission.access_of(&peer(node, seed), at).is_ok();
         assert!(admits(2, Some(2), now) && admits(3, None, now));
@@ -376,6 +378,7 @@ mod tests {
 
     #[test]
     fn a_login_password_holds_only_for_its_target_and_while_its_node_is_a_member() {
+        // A removed primary cannot use the logins that it has received.
         let topology =
             Arc::clone(&admission(FeatureVersion::NEWEST, &[]).members().unwrap().topology);
         let accepts = |seed, from, to| {

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     audit,
-    cluster::{ClusterRequest, driver::ControlEvent},
+    cluster::{ClusterRequest, NodeAddress, driver::ControlEvent},
     config::Config,
     os::{
         listener::{
@@ -183,11 +183,11 @@ async fn serve(
         let frame = timeout(IDLE_TIMEOUT, read_frame(&mut connection.socket, &bus.traffic)).await;
         let (cluster, frame) =
             frame.unwrap_or_else(|_| Err(io::ErrorKind::UnexpectedEof.into()))?;
-        if !connection.is_admitted(bus, Instant::now()) {
+        let now = Instant::now();
+        if !connection.is_admitted(bus, now) {
             return Ok(());
         }
-        let access = bus.admission.access_of(&connection.credentials, Instant::now());
-        let access = access.map_err(denied)?;
+        let access = bus.admission.access_of(&connection.credentials, now).map_err(denied)?;
         let event = match (frame, connection.node) {
             (BusFrame::Request(ClusterRequest::ForwardClient(client)), Some(node))
                 if access == PeerAccess::Full =>
@@ -204,16 +204,11 @@ async fn serve(
             (BusFrame::Search { .. }, _) if access != PeerAccess::Full => return Ok(()),
             // It may be a new member, which this node learns of from the others.
             _ if access != PeerAccess::Full => continue,
-            (BusFrame::Raft { mut from, message }, Some(node)) => {
-                if from.host.is_empty() {
-                    from.host = remote.ip().to_string();
-                }
-                ControlEvent::Raft { cluster, node, from, message }
+            (BusFrame::Raft { from, message }, Some(node)) => {
+                ControlEvent::Raft { cluster, node, from: with_host(from, remote), message }
             }
-            (BusFrame::Heartbeat { mut from, port, status }, Some(node)) => {
-                if from.host.is_empty() {
-                    from.host = remote.ip().to_string();
-                }
+            (BusFrame::Heartbeat { from, port, status }, Some(node)) => {
+                let from = with_host(from, remote);
                 // The node may only be reachable where it connects from, not at the address that it
                 // announces.
                 bus.addresses.record(from.clone(), remote.ip(), port);
@@ -240,4 +235,12 @@ async fn serve(
             connection.socket = Box::new(buffered);
         }
     }
+}
+
+/// A sender's address, with the source of its connection if it does not know its host.
+fn with_host(mut from: NodeAddress, remote: SocketAddr) -> NodeAddress {
+    if from.host.is_empty() {
+        from.host = remote.ip().to_string();
+    }
+    from
 }

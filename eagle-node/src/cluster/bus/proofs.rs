@@ -2,9 +2,9 @@
 //! `cluster-secret`, and of a password. Each covers the *transcript*, which is the prover's side,
 //! the greeting and the other nonce. So none can be replayed or reflected.
 //!
-//! A node stores only the SHA-256 of a password, which `ACL LIST` shows and backups contain. Knowing
-//! it must not be enough. So the password itself is sent, encrypted with a key that is derived from
-//! that hash, as SCRAM (RFC 5802) sends its client key.
+//! A node stores only the SHA-256 of a password, which `ACL LIST` shows and backups contain.
+//! Knowing it must not be enough. So the password itself is sent, encrypted with a key that is
+//! derived from that hash, as SCRAM (RFC 5802) sends its client key.
 
 use std::sync::Arc;
 
@@ -140,6 +140,7 @@ mod tests {
 
     #[test]
     fn proofs_hold_only_for_their_transcript() {
+        // None can be replayed, but a repeated password is recognized as the same guess.
         let (id, key) = (NodeId::new([7; 20]), Arc::new(NodeKey::from_seed([1; 32])));
         let (secret, login) = (SecretBytes(b"secret".to_vec()), PlainLogin::new(b"ops", b"pw"));
         let own = OwnCredentials {
@@ -166,6 +167,7 @@ mod tests {
 
     #[test]
     fn the_hash_of_a_password_is_no_proof() {
+        // Its owner can encrypt for the acceptor, but does not know what to encrypt.
         let (transcript, hash) = (transcript(b"first"), PasswordHash::from_password(b"pw"));
         let mut forged = transcript.seal(&PlainLogin::new(b"ops", b"pw"));
         let (key, nonce) = transcript.cipher(&hash);

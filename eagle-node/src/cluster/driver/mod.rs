@@ -221,8 +221,7 @@ impl ClusterHandle {
             open_control_plane(&config, port, incarnation, shared.features.version())?;
         let former_group = control_plane.identity.former_group;
         let has_left = control_plane.identity.has_left_cluster || former_group.is_some();
-        shared.cluster.node_key.get_or_init(|| Arc::clone(&store.node_key));
-        let bus = setup::member_bus_options(shared, control_plane.id())?;
+        let bus = setup::member_bus_options(shared, control_plane.id(), &store.node_key)?;
         let listeners = listener::listen(&config, port)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
         let mut cluster_thread = ClusterThread {

@@ -24,7 +24,7 @@ use crate::{
     },
     release::FeatureVersion,
     shared::SharedState,
-    topology::{NodeEndpoints, NodeId},
+    topology::{NodeEndpoints, NodeId, NodeKey},
 };
 
 /// The offset of the cluster port from the client port.
@@ -62,11 +62,14 @@ pub(crate) fn bus_options(config: &Config) -> Result<BusOptions, StartError> {
     })
 }
 
-/// The same for a running node, which follows the changes of its configuration.
+/// The same for a running node, which follows the changes of its configuration. Its other threads
+/// get the key for their logins.
 pub(super) fn member_bus_options(
     shared: &Arc<SharedState>,
     node: NodeId,
+    key: &Arc<NodeKey>,
 ) -> Result<BusOptions, StartError> {
+    shared.cluster.node_key.get_or_init(|| Arc::clone(key));
     let source = Arc::clone(shared);
     Ok(BusOptions {
         node_id: SharedNodeId::new(Some(node)),

@@ -57,6 +57,7 @@ const NEEDS_PASSWORD: &str = "has no cluster-secret, and needs the current passw
 
 #[test]
 fn only_the_password_of_an_admin_admits_a_node_or_a_subcommand() {
+    // A hash, or the password of another user, does not. The audit trail has each attempt.
     let group = form("--requirepass pw --user app on >app ~* +@all -@admin", "AUTH default pw");
     let hash = PasswordHash::from_password(b"pw");
     for options in [
@@ -107,6 +108,7 @@ fn a_password_in_the_acl_file_forms_and_protects_a_group() {
 
 #[test]
 fn members_need_no_password_and_an_old_one_admits_nobody() {
+    // All passwords change, and no configuration has the new ones.
     let mut group = form("--requirepass old --user ops on >pw ~* &* +@all", "AUTH ops pw");
     let primary = group.wait_for_replicas(2);
     let [next, absent] = [1, 2].map(|distance| (primary + distance) % 3);
@@ -128,6 +130,7 @@ fn members_need_no_password_and_an_old_one_admits_nobody() {
 
 #[test]
 fn a_node_that_is_behind_takes_no_change_for_a_password_that_may_be_old() {
+    // It has missed the change, and has no majority to learn of it. Its status has no users.
     let mut group = form("--requirepass old", "AUTH default old");
     let primary = group.wait_for_replicas(2);
     let [other, stale] = [1, 2].map(|distance| (primary + distance) % 3);
@@ -166,6 +169,7 @@ fn the_secret_is_added_and_changed_node_by_node() {
 
 #[test]
 fn a_removed_node_learns_of_it_without_the_password() {
+    // It is forgotten while it is down, and the password changes.
     let group = form("--requirepass old --user ops on >pw ~* &* +@all", "AUTH ops pw");
     let mut witness = assert_joins(&group, 0, "--requirepass old");
     assert!(witness.wait_for_log("is now in a cluster of 4 nodes"));
