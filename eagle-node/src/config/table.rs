@@ -351,7 +351,7 @@ impl DirectiveSpec {
             ConfigField::Pool => config.pool = PoolMode::ALL[index],
             ConfigField::PipelineOrder => config.pipeline_order = PipelineOrder::ALL[index],
             ConfigField::CertificateUser => {
-                config.tls.user_field = CertificateUserField::ALL[index]
+                config.tls.user_field = CertificateUserField::ALL[index];
             }
             ConfigField::IoBackend => config.io_backend = IoBackendChoice::ALL[index],
             ConfigField::Endpoint => config.cluster.endpoint = EndpointType::ALL[index],
