@@ -14,7 +14,9 @@
 //! It is an operator-precedence parser with an explicit stack, so deep nesting needs no recursion.
 //! Dialect 1 has other precedences than the later ones ([`PendingOperator::ends_before`]), and
 //! fewer kinds of operands. A request without `DIALECT` may use all kinds. The text never selects
-//! the precedences, because a part of it may come from an application's user.
+//! the precedences, because a part of it may come from an application's user. But such a request is
+//! refused if a sign covers several conditions: its author may expect dialect 2, and a filter such
+//! as `-@owner:{tom} $text` would find more.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -74,6 +76,10 @@ struct QueryParser<'a> {
     at: usize,
     ctx: &'a ParseContext<'a>,
     is_dialect_1: bool,
+    /// The query has an operand that dialect 1 lacks.
+    has_newer_operand: bool,
+    /// The first offset at which a `-` or `~` covers a further condition.
+    wide_sign: Option<usize>,
     operators: Vec<PendingOperator>,
     scope: FieldScope,
     parameters: AHashMap<&'a [u8], &'a [u8]>,
@@ -205,6 +211,8 @@ impl<'a> QueryParser<'a> {
             at: 0,
             ctx,
             is_dialect_1: ctx.dialect == 1,
+            has_newer_operand: false,
+            wide_sign: None,
             operators: Vec::new(),
             scope: ctx.scope.clone(),
             parameters: ctx.parameters.iter().copied().collect(),
@@ -234,6 +242,10 @@ impl<'a> QueryParser<'a> {
         if self.peek().is_some() {
             return Err(self.error());
         }
+        if let Some(offset) = self.wide_sign.filter(|_| self.has_newer_operand) {
+            self.at = offset;
+            return Err(self.syntax_error(Some(SyntaxHint::WideSign)));
+        }
         query.check_distance_names(self.ctx.definition)?;
         Ok(query)
     }
@@ -244,10 +256,20 @@ impl<'a> QueryParser<'a> {
     }
 
     /// Fails unless they are, because the operand at the current position is one of them.
-    fn require_newer_operands(&self) -> Result<(), QueryError> {
+    fn require_newer_operands(&mut self) -> Result<(), QueryError> {
+        self.has_newer_operand = true;
         match self.has_newer_operands() {
             true => Ok(()),
             false => Err(self.syntax_error(Some(SyntaxHint::Dialect2))),
+        }
+    }
+
+    /// Notes that a further condition begins here, which each pending sign then covers.
+    fn note_further_condition(&mut self) {
+        use PendingOperator::{Not, Optional, Parenthesis};
+        let mut pending = self.operators.iter().rev().take_while(|it| !matches!(it, Parenthesis));
+        if self.wide_sign.is_none() && pending.any(|it| matches!(it, Not | Optional)) {
+            self.wide_sign = Some(self.at);
         }
     }
 
@@ -266,11 +288,13 @@ impl<'a> QueryParser<'a> {
                 TokenKind::Close if self.operators.pop().is_some() => self.at += 1,
                 TokenKind::End | TokenKind::Close => return Err(self.error()),
                 TokenKind::Or => {
+                    self.note_further_condition();
                     self.at += 1;
                     self.push(PendingOperator::Or(operand))?;
                     operand = self.operand()?;
                 }
                 _ => {
+                    self.note_further_condition();
                     self.push(PendingOperator::And(operand))?;
                     operand = self.operand()?;
                 }

@@ -91,6 +91,7 @@ impl<'a> QueryParser<'a> {
                 break;
             }
             self.count_terms(1)?;
+            self.note_further_condition();
             // With a proximity (`SLOP`, `INORDER`), `joined` makes an intersection.
             words = words.joined(self.word(next), Some(self.ctx.proximity));
             count += 1;

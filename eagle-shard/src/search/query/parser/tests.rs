@@ -195,11 +195,26 @@ fn newer_operands_are_allowed_unless_the_request_names_dialect_1() {
         assert!(named.ends_with("needs DIALECT 2") || operand == "''", "{query}: {named}");
     }
     let knn = "=>[KNN 1 @v $vector]";
-    assert_eq!(explain_in(None, &format!("-b c{knn}")), explain(&format!("(-(b c)){knn}")));
+    assert_eq!(
+        explain_in(None, &format!("@kind:{{k}} c|d{knn}")),
+        explain(&format!("(@kind:{{k}} (c|d)){knn}"))
+    );
     assert!(explain_in(Some(1), &format!("*{knn}")).ends_with("needs DIALECT 2"));
     assert_eq!(explain_in(None, "w'b?c'"), "WILDCARD{b?c}");
     assert_eq!(explain_in(None, "@kind:{w'b c*'}"), "TAG:@kind { WILDCARD{b c*} }");
     assert_eq!(explain_in(Some(1), "w'b?c'"), "INTERSECT { w b c }");
+}
+
+#[test]
+fn a_sign_that_covers_several_conditions_is_refused_beside_newer_operands() {
+    // Dialect 1 would find more than the dialect that has these operands.
+    for query in ["-@kind:{k} $name", "~b @kind:{$name}", "$name -b c", "-b|c =>[KNN 1 @v $vector]"]
+    {
+        assert!(explain_in(None, query).ends_with("or DIALECT 2"), "{query}");
+    }
+    for query in ["(-@kind:{k}) $name", "-(b $name)", "$name -b", "-b -@kind:{$name}"] {
+        assert_eq!(explain_in(None, query), explain(query));
+    }
 }
 
 #[test]
@@ -212,7 +227,7 @@ fn appended_text_never_changes_how_the_earlier_part_binds() {
     const STRAY: [&str; 12] = ["'", "'}", "\"", "w'x'", "(", ")", "|", "-", "~", "}", "x", "'|y}"];
     let operands: Vec<&str> = OPERANDS.split(',').collect();
     let (mut rng, mut accepted) = (fastrand::Rng::with_seed(1), 0);
-    for _ in 0..3000 {
+    for _ in 0..9000 {
         let mut query = "@kind:{ida}".to_owned();
         for _ in 0..rng.usize(..5) {
             query.extend([[" ", " ", "|"][rng.usize(..3)], operands[rng.usize(..operands.len())]]);
@@ -251,6 +266,8 @@ fn a_newer_operand_binds_like_one_of_dialect_1() {
         let found = explain_in(None, &format!("{left}{newer} {right}"));
         if expected.starts_with("Syntax error") {
             assert!(found.starts_with("Syntax error"), "{left}{newer} {right}: {found}");
+        } else if found.ends_with("or DIALECT 2") {
+            assert!([left, right].concat().contains(['-', '~']), "{found}");
         } else {
             assert_eq!(found, expected, "{left}{newer} {right}");
             accepted += 1;
