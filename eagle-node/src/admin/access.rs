@@ -232,13 +232,14 @@ mod tests {
         view.cores[0].metrics.as_mut().unwrap().damaged_keys.push(key);
         let shared = Arc::clone(&view.shared);
         shared.status.events.record(EventKind::Flush, 1, "FLUSHALL by secret-client");
+        shared.status.events.record(EventKind::Warning, 1, "The import has failed at secret-key");
         let failed = BackupStatus { error: "secret-url".into(), ..BackupStatus::default() };
         shared.backup.update(|_| Ok::<_, ()>(failed.clone())).unwrap();
         for (access, secrets) in [
             (AdminAccess::NoLogin, 0),
             (AdminAccess::NoAdmin, 0),
             (AdminAccess::Provisional, 1),
-            (AdminAccess::FULL, 3),
+            (AdminAccess::FULL, 4),
         ] {
             let body = respond("/health", Some(&view), access).body;
             assert_eq!(String::from_utf8_lossy(&body).matches("secret").count(), secrets);

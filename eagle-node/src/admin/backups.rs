@@ -25,10 +25,14 @@ pub(super) fn health(view: &AdminView, access: AdminAccess) -> Value {
     let mut events = status.events.to_vec();
     events.compact_sort_by_key(|event| event.unix_ms);
     events.reverse();
-    for event in events.iter_mut().filter(|_| !access.shows_clients()) {
+    for event in &mut events {
         match event.kind {
-            EventKind::Flush => event.text = "FLUSHALL or FLUSHDB. A login shows the client".into(),
-            EventKind::Start | EventKind::Stop | EventKind::Role | EventKind::Warning => {}
+            EventKind::Flush if !access.shows_clients() => {
+                event.text = "FLUSHALL or FLUSHDB. A login shows the client".into();
+            }
+            // The error of an import may name a key.
+            EventKind::Warning => event.text = access.error_text(&event.text).to_owned(),
+            EventKind::Flush | EventKind::Start | EventKind::Stop | EventKind::Role => {}
         }
     }
     let snapshot_error = status.snapshot_error.load();

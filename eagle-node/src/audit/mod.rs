@@ -14,7 +14,7 @@
 //! - The lines are written at any `loglevel`. Each that is left out or lost is counted in a later
 //!   one.
 //! - A client's text passes through [`quote`], so it contains nothing that looks like a field.
-//! - Anybody can cause failed logins and denials, so their rate is limited (`rate_limit`).
+//! - Anybody can cause failed logins and errors, so their rate is limited (`rate_limit`).
 
 mod rate_limit;
 
@@ -34,6 +34,11 @@ use crate::{
 
 /// What is shown in place of a secret. No result of [`quote`] starts with a parenthesis.
 pub const REDACTED: &str = "(redacted)";
+/// The errors of changes that may have taken effect.
+pub(crate) const UNDECIDED: &str =
+    "ERR The cluster has not decided in time. The change may still come";
+pub(crate) const UNCONFIRMED: &str =
+    "ERR The node shuts down. The change is stored, but other nodes may not have it yet";
 /// What is shown as the user of a client that has none, or names one that does not exist.
 const NO_USER: &str = "(none)";
 /// A client chooses the length of its text, so that is truncated.
@@ -114,11 +119,15 @@ pub enum AuditOutcome<'a> {
     Failed(&'a [u8]),
     /// It was not allowed.
     Denied(&'a [u8]),
-    /// It has started, and its client has disconnected before the result was known.
+    /// It has started, and its client has disconnected or timed out before the result was known.
     Unknown,
 }
 
 impl<'a> AuditOutcome<'a> {
+    fn is_error(self) -> bool {
+        matches!(self, Self::Failed(_) | Self::Denied(_))
+    }
+
     /// The outcome of a command that has this error, or none.
     #[must_use]
     pub fn from_error(error: Option<&'a [u8]>) -> Self {
@@ -127,6 +136,11 @@ impl<'a> AuditOutcome<'a> {
             Some(line) if line.starts_with(b"NOPERM ") || line.starts_with(b"NOAUTH ") => {
                 Self::Denied(line)
             }
+            Some(line)
+                if [UNDECIDED, UNCONFIRMED].iter().any(|it| line.starts_with(it.as_bytes())) =>
+            {
+                Self::Unknown
+            }
             Some(line) => Self::Failed(line),
         }
     }
@@ -134,8 +148,7 @@ impl<'a> AuditOutcome<'a> {
 
 /// Logs an action. Any part of it that a client has chosen must come from [`quote`].
 pub fn record(actor: &AuditActor, action: &str, outcome: AuditOutcome<'_>) {
-    let is_denied = matches!(outcome, AuditOutcome::Denied(_));
-    if !is_denied || limiter().admit(DenialKind::Action, actor.host()) {
+    if !outcome.is_error() || limiter().admit(DenialKind::Action, actor.host()) {
         write_line(actor, action, outcome);
     }
 }
@@ -150,19 +163,19 @@ pub fn record_failed_login(actor: &AuditActor, action: &str, code: &str) {
 
 /// An action whose result comes later. If it is dropped before that, it is logged without one.
 #[derive(Debug)]
-pub struct PendingAudit(Option<(AuditActor, String)>);
+pub struct PendingAudit(Option<(AuditActor, [String; 2])>);
 
 impl PendingAudit {
-    /// The arguments are those of [`record`].
+    /// The arguments are those of [`record`]. The second action is logged after an error.
     #[must_use]
-    pub fn new(actor: AuditActor, action: String) -> Self {
-        Self(Some((actor, action)))
+    pub fn new(actor: AuditActor, actions: [String; 2]) -> Self {
+        Self(Some((actor, actions)))
     }
 
     /// Logs it, unless that has been done.
     pub fn finish(&mut self, outcome: AuditOutcome<'_>) {
-        if let Some((actor, action)) = self.0.take() {
-            record(&actor, &action, outcome);
+        if let Some((actor, actions)) = self.0.take() {
+            record(&actor, &actions[usize::from(outcome.is_error())], outcome);
         }
     }
 }
@@ -243,7 +256,11 @@ fn write_line(actor: &AuditActor, action: &str, outcome: AuditOutcome<'_>) {
         AuditOutcome::Denied(line) => ("denied", Some(line)),
         AuditOutcome::Unknown => ("unknown", None),
     };
-    let code = error.and_then(|line| line.split(|byte| !byte.is_ascii_uppercase()).next());
+    // Some errors of search have no code.
+    let code = error.map(|line| {
+        let word = line.split(u8::is_ascii_whitespace).next();
+        word.filter(|word| word.iter().all(u8::is_ascii_uppercase)).unwrap_or(b"ERR")
+    });
     // Without a parent, no span precedes the word `audit`.
     tracing::info!(
         target: AUDIT_TARGET,

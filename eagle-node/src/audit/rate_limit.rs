@@ -8,6 +8,7 @@ const HOSTS_MAX: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DenialKind {
     Login,
+    /// It was denied, or has failed.
     Action,
 }
 
@@ -15,7 +16,7 @@ impl DenialKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Login => "failed-logins",
-            Self::Action => "denied-actions",
+            Self::Action => "failed-actions",
         }
     }
 

@@ -51,7 +51,7 @@ pub(crate) enum ConnectionError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The TLS handshake failed.
-    #[error("no TLS (tls-replication): {0}")]
+    #[error("no TLS (tls-replication): {}", crate::os::tls::rejection::describe(.0))]
     Tls(io::Error),
     #[error("it says '{reply}' to the password of masterauth")]
     AuthRejected { reply: String },
@@ -233,6 +233,8 @@ impl ServerConnection {
             let reply = self.read_line()?;
             // A node that has no password yet rejects `requirepass`, but admits everyone.
             if !reply.starts_with('+') && !config.replica.password.is_empty() {
+                // A server without `AUTH` repeats the arguments.
+                let reply = reply.split(", with args").next().unwrap_or_default().to_owned();
                 return Err(ConnectionError::AuthRejected { reply });
             }
         }

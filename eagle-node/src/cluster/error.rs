@@ -22,7 +22,7 @@ pub enum ClusterChangeError {
     #[error("ERR {}", .0.reason)]
     Unreachable(RpcError),
     /// The proposal timed out, and may still be applied.
-    #[error("ERR The cluster has not decided in time. The change may still come")]
+    #[error("{}", crate::audit::UNDECIDED)]
     Undecided,
     /// This node or the other one is joining or leaving a cluster.
     #[error("ERR The node is joining or leaving a cluster")]

@@ -58,7 +58,7 @@ pub(crate) enum SharingError {
     NodeDoesNotShare(NodeId),
     #[error("MASTERDOWN The failover group has not formed yet")]
     NotFormed,
-    #[error("ERR The node shuts down. The change is stored, but other nodes may not have it yet")]
+    #[error("{}", crate::audit::UNCONFIRMED)]
     Unconfirmed,
     #[error("{0}")]
     Proposal(ClusterChangeError),

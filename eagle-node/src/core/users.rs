@@ -11,6 +11,7 @@ use crate::{
         login::{CertificateNames, LoginRecord},
     },
     audit::{self, AuditActor},
+    config::Config,
     core::{
         Core,
         cluster::failover_group,
@@ -29,6 +30,7 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
+        repeat_certificate_login(session, &core.config);
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
@@ -43,6 +45,19 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
     if before.default_user().is_provisional {
         core.resume_paused_clients();
+    }
+}
+
+/// Logs a client in whose certificate names a user that the node has learned of by catching up.
+fn repeat_certificate_login(session: &mut Session, config: &Config) {
+    let has_caught_up = !config.acl.default_user().is_provisional;
+    if let Some(names) = session.access.unknown_names.take_if(|_| has_caught_up)
+        && session.access.login.is_none()
+        && let Some(Ok(user)) = config.acl.find_certificate_user(&names, config.tls.user_field)
+    {
+        session.log_in(user);
+        session.access.login =
+            Some(LoginRecord::by_certificate(session.activity.created_us).into());
     }
 }
 
@@ -124,6 +139,8 @@ impl Core {
                 session.access.login = Some(LoginRecord::by_certificate(now.mono_us).into());
             }
             Some(Err(name)) => {
+                let is_provisional = self.config.acl.default_user().is_provisional;
+                session.access.unknown_names = is_provisional.then(|| names.clone().into());
                 let actor =
                     AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
                 audit::record_failed_login(&actor.with_user(name), "CERTIFICATE", "WRONGUSER");

@@ -19,6 +19,7 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
     acl::login::CertificateNames,
+    audit::AuditActor,
     cluster::driver::BusSocket,
     core::dispatch::protected_mode_error,
     origin::PeerAddr,
@@ -125,7 +126,10 @@ pub(super) async fn establish(
     let (mut stream, names): (Box<dyn BusSocket>, _) = match tls {
         None => (Box::new(socket), None),
         Some(tls) => {
-            let stream = timeout(HANDSHAKE_TIMEOUT, accept_tls(socket, tls)).await??;
+            let stream = timeout(HANDSHAKE_TIMEOUT, accept_tls(socket, tls)).await?;
+            let stream = stream.inspect_err(|error| {
+                crate::os::tls::rejection::audit_certificate(error, &AuditActor::of_peer(peer));
+            })?;
             let names = peer_names(stream.get_ref().1);
             (Box::new(stream), names)
         }

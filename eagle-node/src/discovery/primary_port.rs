@@ -191,7 +191,8 @@ async fn connect_to_primary(
                 Ok(stream) => return Ok(Upstream { primary: primary.id, stream, was_delayed }),
                 Err(ForwardingError::Rejected(line)) => return Err(line),
                 Err(error) => {
-                    tracing::debug!(remote = %client.remote, %error, "The primary is not reachable");
+                    let remote = client.remote;
+                    tracing::debug!(%remote, %error, "The primary is not reachable");
                 }
             }
         }

@@ -379,9 +379,8 @@ pub(super) fn run_import(
     if let Some(error) =
         result.as_ref().err().filter(|_| plan.is_optional() && !loopback.is_closed())
     {
-        tracing::error!("{}", plan.failure_warning(error));
-        // The error may name a key, and the admin port shows warnings without a login.
-        let warning = plan.failure_warning(&"the log has the reason");
+        let warning = plan.failure_warning(error);
+        tracing::error!("{warning}");
         shared.status.events.record(EventKind::Warning, unix_ms(), &warning);
         return ImportPlan::roll_back(loopback, shared);
     }

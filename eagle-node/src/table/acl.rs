@@ -49,7 +49,7 @@ pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "acl|deluser",
-        audit: AuditRule::ALL_ARGS,
+        audit: AuditRule::UserNames,
         traits: CommandTraits::CHANGES_USERS,
         secret_args: SecretArgs::From(2),
         syntax: "username...",

@@ -74,6 +74,8 @@ pub(crate) const SPECS: &[CommandSpec] = &[
     },
     CommandSpec {
         name: "psync",
+        // With `FAILOVER`, it promotes a replica.
+        audit: AuditRule::ALL_ARGS,
         syntax: "replicationid offset:integer",
         arity: -3,
         since: "2.8.0",

@@ -95,6 +95,10 @@ pub fn run() -> ExitCode {
     file_modes::make_new_files_private();
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     let result = execute(&words.collect::<Vec<_>>()).and_then(|(text, code)| {
+        // A server prints nothing, and its log's thread may be blocked while it has the lock.
+        if text.is_empty() {
+            return Ok(code);
+        }
         match io::stdout().write_all(text.as_bytes()) {
             // A reader such as `head` may close the pipe early.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),

@@ -82,6 +82,8 @@ pub enum AuditRule {
     Settings,
     /// With the user, and the rules that have no password (`ACL SETUSER`).
     UserRules,
+    /// With the names of users (`ACL DELUSER`).
+    UserNames,
     /// With the name of the library in its last argument (`FUNCTION LOAD`).
     Library,
     /// With all arguments, and without waiting for its result (`SHUTDOWN`).

@@ -4,16 +4,16 @@
 use std::{
     io::{BufRead, BufReader},
     net::TcpStream,
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
 };
 
-use eagle_node::table;
+use eagle_node::{audit::AuditOutcome, cluster::ClusterChangeError, table};
 use eagle_resp::RespValue;
 use eagle_shard::spec::{AclCategories, CommandFlags};
 use eagle_tests::{
     cluster::text,
     ports::free_port,
-    process::{NO_ADMIN_PORT, ServerProcess, eagledb_path},
+    process::{NO_ADMIN_PORT, ServerProcess, eagledb_path, send_signal},
     raw_client::{RawClient, encode},
     wait::{TIMEOUT, wait_until},
 };
@@ -51,6 +51,21 @@ const ACTIONS: [(&str, &str); 19] = [
 fn start(options: &str) -> ServerProcess {
     let options = format!("--enable-debug-command yes {options}");
     ServerProcess::eagledb(&options.split(' ').collect::<Vec<_>>())
+}
+
+/// Starts a server whose log nobody reads yet.
+fn start_with_piped_log() -> (Child, RawClient) {
+    let port = free_port().to_string();
+    let node = Command::new(eagledb_path())
+        .env(NO_ADMIN_PORT.0, NO_ADMIN_PORT.1)
+        .args(["--port", &port, "--bind", "127.0.0.1", "--pool", "none", "--shards", "1"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it starts");
+    let address = format!("127.0.0.1:{port}").parse().expect("an address");
+    wait_until("it listens", || TcpStream::connect(address).is_ok());
+    (node, RawClient::connect(address))
 }
 
 /// Sends requests in one pipeline, and returns their replies.
@@ -145,6 +160,10 @@ fn denials_and_failures_are_logged_without_mistyped_secrets() {
     // The script of `app` has a key, so that it may be shipped to another shard.
     let server = start("--shards 3 --requirepass hush --user app on >hush ~* +@all -@dangerous");
     let mut client = RawClient::connect(server.address());
+    let tls_change = format!(
+        "CONFIG SET tls-port {} tls-cert-file -----BEGIN_hush tls-key-file key",
+        free_port()
+    );
     let requests = [
         "FLUSHALL",
         "AUTH hush1",
@@ -164,6 +183,9 @@ fn denials_and_failures_are_logged_without_mistyped_secrets() {
         "CONFIG SET backup-url s3://key:hush8@bucket",
         "REPLICAOF redis://app:hush9@host port",
         "ACL LOAD",
+        &tls_change,
+        "ACL SETUSER #svc:a@corp (~x://y_+get)",
+        "FT.DROPINDEX nothing",
     ];
     send(&mut client, &requests);
     let who = identify(&mut client);
@@ -186,6 +208,13 @@ fn denials_and_failures_are_logged_without_mistyped_secrets() {
         ("default", "outcome=failed error=ERR", "CONFIG SET backup-url (redacted)"),
         ("default", "outcome=failed error=ERR", "REPLICAOF (redacted) port"),
         ("default", "outcome=failed error=ERR", "ACL LOAD"),
+        (
+            "default",
+            "outcome=failed error=ERR",
+            "CONFIG SET tls-port (redacted) tls-cert-file (redacted) tls-key-file (redacted)",
+        ),
+        ("default", "outcome=ok", "ACL SETUSER #svc:a@corp '(~x://y +get)'"),
+        ("default", "outcome=failed error=ERR", "FT.DROPINDEX nothing"),
     ];
     let expected =
         expected.map(|(user, how, action)| format!("user={user} {who} {how} action=\"{action}\""));
@@ -203,13 +232,12 @@ fn commands_without_an_ordinary_reply_are_logged() {
         ("DEBUG PANIC", "outcome=started"),
     ] {
         let mut server = start("--pool none");
-        let actions = ["SYNC", "PSYNC", "MONITOR", "CLIENT KILL TYPE normal SKIPME no", last];
+        let actions = ["SYNC", "PSYNC ? -1", "MONITOR", "CLIENT KILL TYPE normal SKIPME no", last];
         for action in actions {
             let mut client = RawClient::connect(server.address());
             let (who, how) =
                 (identify(&mut client), if action == last { how } else { "outcome=ok" });
-            let rest = if action == "PSYNC" { " ? -1" } else { "" };
-            client.write(format!("{action}{rest}\r\n").as_bytes()).expect("the server reads");
+            client.write(format!("{action}\r\n").as_bytes()).expect("the server reads");
             let line = format!("audit user=default {who} {how} action=\"{action}\"");
             assert!(server.wait_for_log(&line), "{line}: {}", server.log());
         }
@@ -235,6 +263,20 @@ fn failed_logins_beyond_the_limit_are_counted() {
     };
     assert_eq!(shown.len() + counts.iter().map(count).sum::<usize>(), GUESSES);
     assert!(shown.len() <= 10 * (counts.len() + 2), "{log}");
+}
+
+#[test]
+fn failed_actions_are_limited_and_an_unread_log_delays_no_stop() {
+    // Any user of scripts may send the first flood. The second fills the pipe.
+    let (mut node, mut client) = start_with_piped_log();
+    client.call_when_ready(&["PING"]);
+    send(&mut client, &["SCRIPT KILL"; 2000]);
+    client.run_pipeline(["CLIENT KILL ID 99999"; 4000]);
+    send_signal(node.id(), "TERM");
+    wait_until("it has stopped", || node.try_wait().expect("a child").is_some());
+    let log = std::io::read_to_string(node.stdout.take().expect("piped")).expect("text");
+    let failed = log.matches("SCRIPT KILL").count();
+    assert!((1..=300).contains(&failed) && log.contains("CLIENT KILL"), "{failed}");
 }
 
 #[test]
@@ -271,17 +313,7 @@ fn a_clients_text_forges_no_line_and_no_field() {
 fn a_full_queue_keeps_audit_lines_until_they_fill_it_and_then_counts_them() {
     // Nobody reads standard output at first. Each of the two floods is larger than the queue.
     const FLOOD: usize = 20_000;
-    let port = free_port().to_string();
-    let mut node = Command::new(eagledb_path())
-        .env(NO_ADMIN_PORT.0, NO_ADMIN_PORT.1)
-        .args(["--port", &port, "--bind", "127.0.0.1", "--pool", "none", "--shards", "1"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it starts");
-    let address = format!("127.0.0.1:{port}").parse().expect("an address");
-    wait_until("it listens", || TcpStream::connect(address).is_ok());
-    let mut client = RawClient::connect(address);
+    let (mut node, mut client) = start_with_piped_log();
     client.call_when_ready(&["EVAL", &format!("for i = 1, {FLOOD} do redis.log(3, i) end"), "0"]);
     (0..FLOOD / 1000).for_each(|_| client.run_pipeline(["CLIENT KILL ID 99999"; 1000]));
     let (mut written, mut lost) = (0, 0);
@@ -296,6 +328,22 @@ fn a_full_queue_keeps_audit_lines_until_they_fill_it_and_then_counts_them() {
     node.kill().expect("it runs");
     node.wait().expect("a child");
     assert!(written >= 8000 && lost > 0 && written + lost == FLOOD, "{written} {lost}");
+}
+
+#[test]
+fn a_change_that_may_still_come_has_an_unknown_outcome() {
+    // Its line must not say that it has failed.
+    let line = format!("{}\r\n", ClusterChangeError::Undecided);
+    assert_eq!(AuditOutcome::from_error(Some(line.as_bytes())), AuditOutcome::Unknown);
+}
+
+#[test]
+fn a_replica_does_not_log_the_password_that_its_primary_repeats() {
+    // The error for an unknown command has its arguments.
+    let primary = ServerProcess::eagledb(&["--rename-command", "AUTH", ""]);
+    let replica = start(&format!("--replicaof 127.0.0.1 {} --masterauth hush", primary.port()));
+    assert!(replica.wait_for_log("to the password of masterauth"), "{}", replica.log());
+    assert!(!replica.log().contains("hush"), "{}", replica.log());
 }
 
 #[test]

@@ -230,6 +230,7 @@ impl Session {
             protocol: Protocol::Resp2,
             user: acl.default_user().clone(),
             access: AccessState {
+                unknown_names: None,
                 is_user_stale: false,
                 auth_state: AuthState::Required,
                 login: None,

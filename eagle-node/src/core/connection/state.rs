@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use eagle_shard::{call::DbId, spec::CommandSpec};
 
 use crate::{
-    acl::login::LoginRecord,
+    acl::login::{CertificateNames, LoginRecord},
     config::SyncMode,
     engine::request::RequestSource,
     shared::{client_permits::PermitKind, subscribers::tracking::ReaderRegistration},
@@ -48,6 +48,8 @@ pub(crate) struct AccessState {
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.
     pub(crate) login: Option<Box<LoginRecord>>,
+    /// The names in its certificate, if the node's users were provisional and had none of them.
+    pub(crate) unknown_names: Option<Box<CertificateNames>>,
     /// It has been authenticated at some point.
     pub(super) was_authenticated: bool,
     /// Whether its user lacks any permission.

@@ -51,7 +51,10 @@ pub(super) fn record_started(
         Some(_) if row.spec.audit == AuditRule::Shutdown => {
             audit::record(&actor, &action, AuditOutcome::Started);
         }
-        Some(request) => session.replies.audit_slot(request, PendingAudit::new(actor, action)),
+        Some(request) => {
+            let redacted = describe(row.spec, args, false).unwrap_or_default();
+            session.replies.audit_slot(request, PendingAudit::new(actor, [action, redacted]));
+        }
         None => {
             let outcome = AuditOutcome::from_error(session.replies.uncounted_error());
             audit::record(&actor, &action, outcome);
@@ -105,22 +108,28 @@ fn describe(spec: &CommandSpec, args: Args<'_>, is_valid: bool) -> Option<String
             keywords.iter().any(|keyword| is_keyword(first, keyword)).then_some(args.len())?
         }
         AuditRule::Library => 1,
-        AuditRule::Settings | AuditRule::UserRules | AuditRule::Shutdown => args.len(),
+        AuditRule::Settings | AuditRule::UserRules | AuditRule::UserNames | AuditRule::Shutdown => {
+            args.len()
+        }
     };
     for at in 0..count {
         if action.len() > ACTION_BYTES_MAX {
             return Some(format!("{action} ({} more arguments)", count - at));
         }
         action.push(' ');
-        action += describe_arg(spec.audit, &args, at, is_valid).as_deref().unwrap_or(REDACTED);
+        // The names and patterns of a valid ACL command are no URLs, even if they look like one.
+        let is_shown = spec.audit == AuditRule::Library
+            || is_valid && matches!(spec.audit, AuditRule::UserRules | AuditRule::UserNames)
+            || args.get(at).is_some_and(|arg| !may_have_credentials(arg));
+        let text = is_shown.then(|| describe_arg(spec.audit, &args, at, is_valid)).flatten();
+        action += text.as_deref().unwrap_or(REDACTED);
     }
     Some(action)
 }
 
 /// An argument as the audit trail shows it, or `None` if it may be a secret.
 fn describe_arg(rule: AuditRule, args: &[&[u8]], at: usize, is_valid: bool) -> Option<String> {
-    let arg =
-        args.get(at).filter(|arg| rule == AuditRule::Library || !may_have_credentials(arg))?;
+    let arg = args.get(at)?;
     match rule {
         AuditRule::Settings => {
             let directive = directives::find(&args[at - at % 2].to_ascii_lowercase())?;
@@ -132,7 +141,7 @@ fn describe_arg(rule: AuditRule, args: &[&[u8]], at: usize, is_valid: bool) -> O
             (is_valid && !is_secret).then(|| quote(arg))
         }
         AuditRule::UserRules => match arg.first() {
-            Some(kind @ (b'>' | b'<' | b'#' | b'!')) => {
+            Some(kind @ (b'>' | b'<' | b'#' | b'!')) if at > 0 || !is_valid => {
                 Some(format!("{}{REDACTED}", char::from(*kind)))
             }
             // By a mistake in quoting, the name may include the rules.

@@ -407,6 +407,10 @@ fn text(directive: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
 }
 
 fn unreadable(directive: &'static str, path: &str, error: &io::Error) -> TlsError {
+    // The error is logged, and this may be a private key.
+    if path.contains("-----BEGIN") {
+        return tls_error(directive, "it is PEM text: name the file that has it.".to_owned());
+    }
     tls_error(
         directive,
         format!(

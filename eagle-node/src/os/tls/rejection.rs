@@ -5,6 +5,7 @@ use std::{io, sync::Arc};
 use rustls::{CertificateError, OtherError};
 
 use super::fields::CertificateFields;
+use crate::audit::{self, AuditActor};
 
 /// It keeps the certificate's key, subject and other extensions.
 pub(super) const SIGN_AGAIN: &str = "sign it again with `openssl x509 -x509toreq -in old.crt -key \
@@ -106,4 +107,14 @@ pub(super) fn problem_of(error: &rustls::Error) -> Option<&CertificateProblem> {
 pub(crate) fn describe(error: &io::Error) -> String {
     let problem = error.get_ref().and_then(|inner| problem_of(inner.downcast_ref()?));
     problem.map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+/// Records a failed login, if the error of an incoming connection is about the peer's certificate.
+pub(crate) fn audit_certificate(error: &io::Error, actor: &AuditActor) {
+    let code = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(_)) => "UNTRUSTED",
+        Some(rustls::Error::NoCertificatesPresented) => "MISSING",
+        _ => return,
+    };
+    audit::record_failed_login(actor, "CERTIFICATE", code);
 }

@@ -6,6 +6,7 @@ use std::io;
 
 use super::{super::socket_io::SocketReader, CoreLoop};
 use crate::{
+    audit::AuditActor,
     config::CertificateUserField,
     core::{
         Core,
@@ -44,6 +45,9 @@ pub(super) struct TlsErrorLog {
 
 impl TlsErrorLog {
     fn log(&mut self, error: &io::Error, peer: Option<&PeerAddr>, now: TurnTime) {
+        if let Some(peer) = peer {
+            rejection::audit_certificate(error, &AuditActor::of_peer(peer));
+        }
         if now.mono_us < self.due_us {
             self.suppressed += 1;
             return;

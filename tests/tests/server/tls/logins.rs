@@ -7,7 +7,7 @@ use std::{
 
 use eagle_tests::{
     cluster::LONG_TIMEOUT,
-    group_ports::GroupWithPorts,
+    group_ports::{GROUP_NAME, GroupWithPorts},
     oracles,
     ports::free_port,
     process::{ServerProcess, eagledb_path},
@@ -104,6 +104,13 @@ fn a_certificate_logs_in_as_in_redis_and_valkey() {
             assert_eq!(counted, denials.to_string());
         }
         assert_later_changes_apply(admin, port, &client(&authority, "app", &[]));
+        if !own.is_empty() {
+            // Without a certificate, the handshake fails once the client reads.
+            let _ = BufReader::new(connect(port, &authority.client(None))).lines().next();
+            for code in ["WRONGUSER", "MISSING"] {
+                assert!(server.wait_for_log(&format!("error={code} action=\"CERTIFICATE\"")));
+            }
+        }
     }
 }
 
@@ -154,4 +161,22 @@ fn a_certificate_logs_in_on_the_ports_of_a_group() {
         }
     }
     assert!(call(admin, "ACL LOG").starts_with("count 3 reason tls-cert "));
+
+    // A new node gets the users only after the client has connected.
+    let (seed, port) = (&group.nodes[0].process, free_port());
+    let commands = ["AUTH secret", "CONFIG GET cluster-port"];
+    let mut conn = RawClient::connect(seed.address());
+    let bus = commands.map(|line| call(&mut conn, line))[1].replace("cluster-port ", "");
+    seed.signal("STOP");
+    let flags = format!(
+        "{} --tls-cluster yes --tls-auth-clients-user CN --shards 1 --requirepass secret \
+         --failover-group {GROUP_NAME} --cluster-witness yes --cluster-join {}@{bus}",
+        tls_options(&authority, port),
+        seed.address()
+    );
+    let _witness = ServerProcess::eagledb(&Vec::from_iter(flags.split(' ')));
+    let mut early = connect(port, &app);
+    assert_eq!(request(&mut early, "ACL WHOAMI"), NO_LOGIN);
+    seed.signal("CONT");
+    wait_until("it is logged in", || request(&mut early, "ACL WHOAMI") == "app");
 }
