@@ -104,6 +104,8 @@ pub enum ControlAction {
 pub struct RpcError {
     /// The request may have arrived.
     pub may_have_arrived: bool,
+    /// A node runs there, but the two have failed to authenticate.
+    pub is_denied: bool,
     /// A human-readable reason.
     pub reason: String,
 }

@@ -12,14 +12,15 @@
 //! | is empty | all are empty | founds the group if it is the first seed that may hold data |
 //!
 //! An empty node founds nothing while a seed is silent, because that one may have the data. With
-//! `restore-if-empty` the backup may have it too, so the node first restarts to ask the store. A
-//! *witness* votes and has no data. A *tick* is 100 ms.
+//! `restore-if-empty` the backup may have it too, so the node first restarts to ask the store. No
+//! node founds a group beside one with which it fails to authenticate, since that may have a group.
+//! A *witness* votes and has no data. A *tick* is 100 ms.
 
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    control_plane::{ControlPlane, ProposalWaiter},
+    control_plane::{ControlPlane, ProposalWaiter, RpcError},
     membership::{JoinState, RequestPurpose},
     messages::{ClusterRequest, ClusterResponse, NodeAddress},
 };
@@ -35,6 +36,10 @@ const SILENT_SEED_TICKS: u64 = 50;
 /// Ticks for which an empty node without other seeds listens for heartbeats. It may have lost its
 /// directory, and then its former group still sends them.
 const LISTEN_TICKS: u64 = 12;
+
+/// Ticks for which a node that has failed to authenticate here counts as present. A member tries
+/// again within three seconds.
+const DENIED_NODE_TICKS: u64 = 50;
 
 /// Ticks between proposals.
 const RETRY_TICKS: u64 = 5;
@@ -80,13 +85,15 @@ struct SeedResponse {
     state: FormationState,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Seed {
     address: NodeAddress,
     is_pending: bool,
     /// A request has ended, with or without a response.
     was_asked: bool,
     response: Option<SeedResponse>,
+    /// The authentication of the last request has failed.
+    is_denied: bool,
     has_warned: bool,
 }
 
@@ -106,6 +113,8 @@ pub(super) struct GroupFormation {
     pub(super) must_ask_store: bool,
     /// It would have founded one otherwise.
     pub(super) awaits_store: bool,
+    /// When another node has last connected and failed to authenticate.
+    denied_node_at: Option<u64>,
     /// The earliest tick for the next proposal or attempt to join.
     retry_at: u64,
     /// Why it serves nothing, and what the operator can do.
@@ -115,8 +124,7 @@ pub(super) struct GroupFormation {
 impl GroupFormation {
     fn add_seed(&mut self, address: NodeAddress) {
         if self.seeds.iter().all(|seed| seed.address != address) {
-            let (is_pending, was_asked, has_warned) = (false, false, false);
-            self.seeds.push(Seed { address, is_pending, was_asked, response: None, has_warned });
+            self.seeds.push(Seed { address, ..Seed::default() });
         }
     }
 
@@ -185,23 +193,62 @@ impl ControlPlane {
     /// That may have belonged to any deployment, so other nodes in `cluster-join` take precedence.
     pub(super) fn learn_seed(&mut self, address: &NodeAddress) {
         let is_new = self.topology().failover_group().is_none() && !self.identity.has_left_cluster;
-        let mut configured = self.formation.seeds.iter().take(self.formation.configured_seeds);
-        let is_only_seed = self.seed_nodes.is_empty()
-            && configured.all(|seed| seed.response.is_some_and(|it| it.node == self.identity.id));
-        if is_new && is_only_seed && self.formation.seeds.len() < SEEDS_MAX {
+        if is_new && self.is_only_seed() && self.formation.seeds.len() < SEEDS_MAX {
             self.formation.add_seed(address.clone());
         }
     }
 
-    /// Records a seed's response to `Identify`. `None` if the request has failed.
-    pub(super) fn on_seed_response(&mut self, at: &NodeAddress, response: Option<ClusterResponse>) {
+    /// Whether `cluster-join` names no other node.
+    fn is_only_seed(&self) -> bool {
+        let mut configured = self.formation.seeds.iter().take(self.formation.configured_seeds);
+        self.seed_nodes.is_empty()
+            && configured.all(|seed| seed.response.is_some_and(|it| it.node == self.identity.id))
+    }
+
+    /// Records that another node has connected, and that the two have failed to authenticate. It
+    /// may have had a heartbeat for an earlier node at this address.
+    pub(super) fn on_denied_node(&mut self) {
+        let is_first = self.formation.denied_node_at.replace(self.now_tick).is_none();
+        let has_no_slots = self.topology().assigned_slot_count() == 0;
+        if is_first && has_no_slots && self.is_single_node() {
+            tracing::warn!(
+                "A node that connects here cannot authenticate. If this node replaces a lost \
+                 member, name another member in its cluster-join"
+            );
+        }
+    }
+
+    /// Why this node must not found a group, if it cannot ask a node that may have one.
+    fn denial(&self) -> Option<String> {
+        let is_recent = |at| self.now_tick - at < DENIED_NODE_TICKS;
+        let other = match self.formation.seeds.iter().find(|seed| seed.is_denied) {
+            Some(seed) => format!("the node with the cluster port {}", seed.address),
+            None if self.is_only_seed() && self.formation.denied_node_at.is_some_and(is_recent) => {
+                "a node that connects to it".to_owned()
+            }
+            None => return None,
+        };
+        Some(format!(
+            "This node founds no failover group, because it cannot authenticate with {other}, \
+             which may have one. Give all nodes the same password or cluster-secret, and name \
+             them in cluster-join"
+        ))
+    }
+
+    /// Records a seed's response to `Identify`.
+    pub(super) fn on_seed_response(
+        &mut self,
+        at: &NodeAddress,
+        result: Result<ClusterResponse, RpcError>,
+    ) {
         let is_formed = self.topology().failover_group().is_some();
         let name = &self.local_node.addresses.failover_group;
         let Some(seed) = self.formation.seeds.iter_mut().find(|seed| seed.address == *at) else {
             return;
         };
         (seed.is_pending, seed.was_asked) = (false, true);
-        match response {
+        seed.is_denied = result.as_ref().is_err_and(|error| error.is_denied);
+        match result.ok() {
             Some(ClusterResponse::Identity {
                 node, cluster, nodes, group: Some(group), ..
             }) if group.name == *name => {
@@ -242,7 +289,7 @@ impl ControlPlane {
         if conflict != self.formation.conflict {
             match &conflict {
                 Some(conflict) => tracing::error!("{conflict}"),
-                None => tracing::info!("No other node of the failover group has other data now"),
+                None => tracing::info!("This node has no conflict with another node now"),
             }
             self.formation.conflict = conflict;
         }
@@ -293,6 +340,7 @@ impl ControlPlane {
         let group = group.max_by_key(|(_, seed)| seed.node_count).map(|(at, _)| at.clone());
         let were_all_asked = self.formation.seeds.iter().all(|seed| seed.was_asked);
         let are_others_empty = others().all(|(_, seed)| matches!(seed.state, Empty | Passive));
+        let denial = self.denial();
         match (own, group) {
             (Empty | Passive, Some(at)) if !self.formation.is_founding => {
                 self.formation.retry_at = self.now_tick + RETRY_TICKS;
@@ -300,6 +348,9 @@ impl ControlPlane {
                 self.formation.seeds.iter_mut().for_each(|seed| seed.response = None);
                 self.formation.loaded_at = self.now_tick;
                 self.start_join(ProposalWaiter::Nobody, at);
+            }
+            (HasData | Empty, _) if !self.formation.is_founding && denial.is_some() => {
+                return denial;
             }
             (HasData, _) if were_all_asked && are_others_empty => self.found_group(),
             (Empty, _) if were_all_asked && are_others_empty && self.is_first_empty_seed() => {

@@ -301,7 +301,7 @@ impl ControlPlane {
                     self.start_join(ProposalWaiter::Nobody, at);
                 }
             }
-            (RequestPurpose::FindGroup(at), result) => self.on_seed_response(&at, result.ok()),
+            (RequestPurpose::FindGroup(at), result) => self.on_seed_response(&at, result),
             (RequestPurpose::Handover(waiter, since, node), result) => {
                 self.on_handover_response(waiter, (node, since), result);
             }

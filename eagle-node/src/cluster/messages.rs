@@ -17,6 +17,9 @@ use crate::{
     topology::{GroupId, NodeId, SharedUsers, SlotMigration, Topology, TopologyProposal},
 };
 
+/// The cluster ID that a node tells a peer whom it does not trust. No cluster has it.
+pub(super) const HIDDEN_CLUSTER: u64 = 0;
+
 /// A node's persistent identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {

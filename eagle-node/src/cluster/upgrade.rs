@@ -27,6 +27,7 @@ pub(crate) async fn request_releases(
             ClusterResponse::Identity { node, release, .. } if node == member.id => Ok(release),
             _ => Err(RpcError {
                 may_have_arrived: true,
+                is_denied: false,
                 reason: format!("Node {address}: another node has its address"),
             }),
         }

@@ -104,6 +104,11 @@ impl Topology {
         self.nodes().all(|node| node.addresses.public_key.is_some())
     }
 
+    /// Whether a node was removed recently, and has not joined again.
+    pub(crate) fn was_removed(&self, node: NodeId) -> bool {
+        self.node(node).is_none() && self.former_members.iter().any(|(id, _)| *id == node)
+    }
+
     /// Whether a node with this key was removed recently.
     pub(crate) fn is_former_member(&self, node: NodeId, key: &NodePublicKey) -> bool {
         self.former_members.iter().any(|(id, known)| (*id, known) == (node, key))

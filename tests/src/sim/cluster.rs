@@ -529,7 +529,11 @@ impl SimCluster {
             || self.has_faults && self.rng.u8(0..20) == 0;
         if let BusMessage::Request { number, .. } = message {
             // Schedule the timeout, which comes after any response.
-            let error = RpcError { may_have_arrived: !is_cut, reason: "no answer".to_owned() };
+            let error = RpcError {
+                may_have_arrived: !is_cut,
+                is_denied: false,
+                reason: "no answer".to_owned(),
+            };
             let response = BusMessage::Response { number: *number, result: Err(error) };
             self.sent += 1;
             self.in_flight

@@ -10,9 +10,13 @@
 //! | nothing, if the node has neither | the same, unless protected mode refuses its host |
 //! | the key of a removed member | it may read the status |
 //!
+//! A node whose users are not confirmed may know none of the running members, and can only catch up
+//! through them. So it takes Raft messages for a password, if they have the cluster's random ID.
+//!
 //! Until the upgrade from 0.4.0 is finalized, the topology has no keys, and a member may go back to
 //! a release that cannot prove a password. Without a secret, such a member is known by its random
-//! ID alone. While it uses a key, no peer without that key can claim its ID.
+//! ID alone. While it uses a key, no peer without that key can claim its ID. Any node of 0.4.0 may
+//! ask whether this one has a group, because it would take a refusal for a dead node.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +28,7 @@ use std::{
 use super::proofs::{OwnCredentials, PeerCredentials, SealedLogin};
 use crate::{
     acl::password::PasswordHash,
-    cluster::RaftMember,
+    cluster::{NodeIdentity, RaftMember},
     config::{Config, logins::PlainLogin},
     origin::PeerAddr,
     os::entropy::entropy,
@@ -39,10 +43,13 @@ const KEY_IN_USE_PERIOD: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerAccess {
     Full,
-    /// Its password may have been revoked while this node was away. It may read the status.
+    /// Its password may have been revoked while this node was away. It may read the status, and
+    /// send the frames that have the cluster's ID.
     Unconfirmed,
     /// It may read the status, to learn of its removal.
     FormerMember,
+    /// It runs 0.4.0, and has proven nothing. It may only ask for this node's state.
+    OlderStranger,
 }
 
 /// Why a peer is refused. The text is for the log of this node.
@@ -80,6 +87,7 @@ impl PeerRefusal {
 #[derive(Debug)]
 pub(crate) struct KnownMembers {
     me: NodeId,
+    cluster: u64,
     key: Arc<NodeKey>,
     public_key: NodePublicKey,
     topology: Arc<Topology>,
@@ -91,7 +99,7 @@ pub(crate) struct KnownMembers {
 
 impl KnownMembers {
     pub(crate) fn new(
-        me: NodeId,
+        identity: &NodeIdentity,
         key: Arc<NodeKey>,
         member: &RaftMember,
         are_users_confirmed: bool,
@@ -99,7 +107,8 @@ impl KnownMembers {
         let conf = member.conf_state();
         let raft_ids = [&*conf.voters, &conf.learners, &conf.voters_outgoing].concat();
         let (public_key, topology) = (key.public_key(), Arc::clone(member.topology()));
-        Self { me, key, public_key, topology, raft_ids, are_users_confirmed }
+        let (me, cluster) = (identity.id, identity.cluster);
+        Self { me, cluster, key, public_key, topology, raft_ids, are_users_confirmed }
     }
 
     fn is_alone(&self) -> bool {
@@ -107,7 +116,12 @@ impl KnownMembers {
     }
 
     fn access_by_key(&self, node: NodeId, key: &NodePublicKey) -> Option<PeerAccess> {
-        if self.topology.public_key_of(node) == Some(key) || *key == self.public_key {
+        let known = if node == self.me {
+            Some(&self.public_key)
+        } else {
+            self.topology.public_key_of(node)
+        };
+        if known == Some(key) {
             return Some(PeerAccess::Full);
         }
         let is_leaving = self.topology.node(node).is_none() && self.is_in_raft_group(node);
@@ -168,6 +182,13 @@ impl BusAdmission {
         self.members().is_some_and(|members| members.topology.node(node).is_some())
     }
 
+    /// Whether a peer may send a frame for this cluster, other than a request.
+    pub(super) fn takes_frame(&self, access: PeerAccess, cluster: u64) -> bool {
+        access == PeerAccess::Full
+            || access == PeerAccess::Unconfirmed
+                && self.members().is_some_and(|members| members.cluster == cluster)
+    }
+
     /// All that this node can prove.
     pub(super) fn own_credentials(&self) -> OwnCredentials {
         let config = (self.config)();
@@ -210,12 +231,14 @@ impl BusAdmission {
         let members = self.members();
         let by_key = members.as_ref().zip(peer.node).zip(peer.key.as_ref());
         let by_key = by_key.and_then(|((members, node), key)| members.access_by_key(node, key));
-        match by_key {
-            Some(PeerAccess::Full) => Ok(PeerAccess::Full),
-            _ => self
-                .access_without_key(members.as_deref(), peer, now)
-                .or_else(|refusal| by_key.ok_or(refusal)),
+        if by_key == Some(PeerAccess::Full) {
+            return Ok(PeerAccess::Full);
         }
+        let is_upgrading = members.as_ref().is_some_and(|members| !members.has_node_keys());
+        let fallback =
+            by_key.or((peer.is_older && is_upgrading).then_some(PeerAccess::OlderStranger));
+        self.access_without_key(members.as_deref(), peer, now)
+            .or_else(|refusal| fallback.ok_or(refusal))
     }
 
     fn access_without_key(
@@ -280,18 +303,18 @@ impl BusAdmission {
         }
     }
 
-    /// The same for 0.4.0, which proves neither its ID nor a password. A node that is alone trusts
+    /// The same for 0.4.0, which proves neither its ID nor a password. A node without slots trusts
     /// the address that it was given, so that it can replace a lost member during an upgrade.
     pub(super) fn check_older_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
-        let members = self.members().filter(|members| !members.is_alone());
-        match (self.check_acceptor(peer), members) {
-            (Err(PeerRefusal::Password), None) => Ok(()),
-            (Err(PeerRefusal::Password | PeerRefusal::ProtectedMode), Some(members))
-                if !members.has_node_keys() =>
-            {
-                Ok(())
-            }
-            (result, _) => result,
+        let Err(refusal) = self.check_acceptor(peer) else { return Ok(()) };
+        let members = self.members();
+        let is_upgrading = members.as_ref().is_some_and(|members| !members.has_node_keys());
+        let is_alone = members.as_ref().is_none_or(|members| members.is_alone());
+        let has_slots = members.is_some_and(|members| members.topology.assigned_slot_count() > 0);
+        match refusal {
+            PeerRefusal::Password if is_upgrading || is_alone && !has_slots => Ok(()),
+            PeerRefusal::ProtectedMode if is_upgrading && !is_alone => Ok(()),
+            refusal => Err(refusal),
         }
     }
 }
@@ -332,6 +355,7 @@ mod tests {
         let admission = BusAdmission::new(move || Arc::clone(&config));
         admission.set_members(KnownMembers {
             me: id(1),
+            cluster: 1,
             key: key(1).into(),
             public_key: key(1).public_key(),
             topology: topology.into(),
@@ -358,7 +382,9 @@ mod tests {
                 [access(2, Some(2)), access(4, Some(4))],
                 [PeerAccess::Full, former].map(Some)
             );
-            for (node, seed) in [(2, None), (2, Some(4)), (4, None), (1, Some(4)), (9, Some(9))] {
+            for (node, seed) in
+                [(2, None), (2, Some(4)), (4, None), (1, Some(4)), (9, Some(1)), (9, Some(9))]
+            {
                 assert_eq!(access(node, seed), None, "{node} {seed:?}");
             }
         }

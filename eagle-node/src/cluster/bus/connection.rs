@@ -193,7 +193,8 @@ impl BusOptions {
                 io::ErrorKind::TimedOut => "no answer in time".to_owned(),
                 _ => error.to_string(),
             };
-            RpcError { may_have_arrived, reason: format!("Node {at}: {reason}") }
+            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+            RpcError { may_have_arrived, is_denied, reason: format!("Node {at}: {reason}") }
         };
         let connection = self.connect(at).await;
         self.warn_if_denied(at, connection.as_ref().err());

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    admission::PeerRefusal,
+    admission::{PeerAccess, PeerRefusal},
     connection::{BusOptions, BusSocket, read_array},
     identity::{self, DUPLICATE_MESSAGE, NONCE_BYTES, PeerProcess},
     proofs::{HandshakeProofs, HandshakeTranscript, LOGINS_MAX, OwnCredentials, PeerCredentials},
@@ -112,7 +112,9 @@ pub(super) async fn accept(
         false => handshake.admit_older_initiator(node).await?,
     };
     let (identity, now) = (&bus.identity, Instant::now());
-    let peer = node.zip(identity.check_nonce(peer_nonce)?);
+    // A stranger must not displace the process whose ID it claims.
+    let is_stranger = bus.admission.access_of(&credentials, now) == Ok(PeerAccess::OlderStranger);
+    let peer = node.zip(identity.check_nonce(peer_nonce)?).filter(|_| !is_stranger);
     // An isolated process may be a copy, so it must not refuse the original.
     let peer = peer.filter(|(_, id)| *id != identity.id && !identity.is_isolated(now));
     let other = peer.filter(|_| node != bus.node_id.get());
@@ -190,7 +192,7 @@ impl Handshake<'_> {
         if !self.transcript(INITIATOR).proves_secret(&proof, &self.own.secret) {
             return Err(denied(PeerRefusal::Secret));
         }
-        let peer = self.older_peer(node);
+        let peer = PeerCredentials { is_older: true, ..self.older_peer(node) };
         self.bus.admission.access_of(&peer, Instant::now()).map_err(denied)?;
         Ok(peer)
     }

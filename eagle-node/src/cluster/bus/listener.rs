@@ -20,7 +20,7 @@ use tokio::{
 
 use super::{
     admission::PeerAccess,
-    connection::{BusOptions, read_frame, write_frame},
+    connection::{BusConnection, BusOptions, read_frame, write_frame},
     forwarding,
     frame::BusFrame,
     handshake::denied,
@@ -37,6 +37,7 @@ use crate::{
         },
         start_error::StartError,
         threads::run_blocking,
+        tls::rejection,
     },
 };
 
@@ -156,9 +157,11 @@ fn log_closed(from: SocketAddr, error: &io::Error) {
     if error.kind() == io::ErrorKind::PermissionDenied {
         audit::record_failed_login(&requests::actor_at(from), "HANDSHAKE", "WRONGPASS");
     }
+    rejection::audit_certificate(error, &requests::actor_at(from));
+    let error = rejection::describe(error);
     let (mut recent, now) = (RECENT.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
     recent.retain(|_, logged| now - *logged < WARNING_INTERVAL);
-    let warning = (from.ip(), error.to_string());
+    let warning = (from.ip(), error.clone());
     if recent.len() < WARNINGS_MAX && !recent.contains_key(&warning) {
         tracing::warn!("The connection from {from} to the cluster port was closed: {error}");
         recent.insert(warning, now);
@@ -172,17 +175,14 @@ async fn serve(
     events: &Sender<ControlEvent>,
     inbound: &InboundRelay,
 ) -> io::Result<()> {
-    let (mut connection, mut core_link) = (bus.accept(stream).await?, inbound.new_core_link());
-    let eof = |_| io::Error::from(io::ErrorKind::UnexpectedEof);
-    let (local, remote) = connection.endpoints;
-    if connection.node.is_some() {
-        events.send(ControlEvent::LocalAddress(local.ip())).await.map_err(eof)?;
-    }
-    let mut is_buffered = false;
+    let (mut connection, first_frame) = open(stream, bus, events).await?;
+    let (mut first_frame, mut core_link) = (Some(first_frame), inbound.new_core_link());
+    let (remote, mut is_buffered) = (connection.endpoints.1, false);
     loop {
-        let frame = timeout(IDLE_TIMEOUT, read_frame(&mut connection.socket, &bus.traffic)).await;
-        let (cluster, frame) =
-            frame.unwrap_or_else(|_| Err(io::ErrorKind::UnexpectedEof.into()))?;
+        let (cluster, frame) = match first_frame.take() {
+            Some(first) => first,
+            None => next_frame(&mut connection, bus).await?,
+        };
         let now = Instant::now();
         if !connection.is_admitted(bus, now) {
             return Ok(());
@@ -202,8 +202,9 @@ async fn serve(
                 continue;
             }
             (BusFrame::Search { .. }, _) if access != PeerAccess::Full => return Ok(()),
-            // It may be a new member, which this node learns of from the others.
-            _ if access != PeerAccess::Full => continue,
+            (BusFrame::Publish(_), _) if access != PeerAccess::Full => continue,
+            // It may be a new member, which this node has yet to learn of.
+            _ if !bus.admission.takes_frame(access, cluster) => ControlEvent::DeniedNode,
             (BusFrame::Raft { from, message }, Some(node)) => {
                 ControlEvent::Raft { cluster, node, from: with_host(from, remote), message }
             }
@@ -229,12 +230,48 @@ async fn serve(
             }
             (_, None) => return Err(io::Error::other("it sent no node ID")),
         };
-        events.send(event).await.map_err(eof)?;
+        events.send(event).await.map_err(|_| io::ErrorKind::UnexpectedEof)?;
         if !std::mem::replace(&mut is_buffered, true) {
             let buffered = BufReader::with_capacity(READ_BUFFER_BYTES, connection.socket);
             connection.socket = Box::new(buffered);
         }
     }
+}
+
+/// Authenticates a connection, and reads its first frame. A node sends that at once, unless it has
+/// refused this one.
+async fn open(
+    stream: TcpStream,
+    bus: &BusOptions,
+    events: &Sender<ControlEvent>,
+) -> io::Result<(BusConnection, (u64, BusFrame))> {
+    // If the queue is full, the node's next attempt is reported.
+    let report_denial = || drop(events.try_send(ControlEvent::DeniedNode));
+    let accepted = bus.accept(stream).await;
+    let mut connection = accepted.inspect_err(|error| {
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            report_denial();
+        }
+    })?;
+    let frame = next_frame(&mut connection, bus).await;
+    let access = bus.admission.access_of(&connection.credentials, Instant::now());
+    match (&frame, connection.node) {
+        (Err(_), Some(_)) => report_denial(),
+        (Ok(_), Some(_)) if access == Ok(PeerAccess::Full) => {
+            let event = ControlEvent::LocalAddress(connection.endpoints.0.ip());
+            events.send(event).await.map_err(|_| io::ErrorKind::UnexpectedEof)?;
+        }
+        _ => {}
+    }
+    Ok((connection, frame?))
+}
+
+async fn next_frame(
+    connection: &mut BusConnection,
+    bus: &BusOptions,
+) -> io::Result<(u64, BusFrame)> {
+    let frame = timeout(IDLE_TIMEOUT, read_frame(&mut connection.socket, &bus.traffic)).await;
+    frame.unwrap_or_else(|_| Err(io::ErrorKind::UnexpectedEof.into()))
 }
 
 /// A sender's address, with the source of its connection if it does not know its host.

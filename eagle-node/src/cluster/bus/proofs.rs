@@ -42,6 +42,8 @@ pub(super) struct PeerCredentials {
     pub(super) login: Option<PlainLogin>,
     /// It is on this host.
     pub(super) is_local: bool,
+    /// It has connected with the handshake of 0.4.0.
+    pub(super) is_older: bool,
 }
 
 /// The proofs of one side.

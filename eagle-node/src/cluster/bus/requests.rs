@@ -8,11 +8,12 @@ use super::{admission::PeerAccess, connection::BusConnection};
 use crate::{
     acl::NODE_USER,
     audit::{self, AuditActor, AuditOutcome},
-    cluster::{ClusterRequest, ClusterResponse, driver::ControlEvent},
-    topology::{Topology, TopologyEntry},
+    cluster::{ClusterRequest, ClusterResponse, driver::ControlEvent, messages::HIDDEN_CLUSTER},
+    topology::{NodeId, Topology, TopologyEntry},
 };
 
 const REMOVED: &str = "NOAUTH A removed node needs the current cluster-secret or password";
+const OLDER: &str = "NOAUTH This needs the password, which only 0.5.0 and later can prove";
 const UNCONFIRMED: &str = "CLUSTERDOWN The node has no leader, or has not caught up with it";
 
 /// Has the control plane respond to a request, if the peer may make it. `is_member` is whether it
@@ -25,22 +26,21 @@ pub(super) async fn respond(
 ) -> io::Result<ClusterResponse> {
     let (action, remote) = (describe_change(&request), connection.endpoints.1);
     let mut response = match (access, &request) {
-        (PeerAccess::Full, _) | (_, ClusterRequest::Identify | ClusterRequest::IsMember { .. }) => {
+        (PeerAccess::Full, _) | (_, ClusterRequest::Identify) => {
             submit(request, remote, events).await?
         }
+        (PeerAccess::OlderStranger, _) => ClusterResponse::Rejected(OLDER.to_owned()),
         // A member may adopt the topology of a status, so it must not get one without the users.
         (_, ClusterRequest::Status) if is_member => ClusterResponse::Busy,
-        (_, ClusterRequest::Status) => submit(request, remote, events).await?,
+        (_, ClusterRequest::Status | ClusterRequest::IsMember { .. }) => {
+            submit(request, remote, events).await?
+        }
         (PeerAccess::FormerMember, _) => ClusterResponse::Rejected(REMOVED.to_owned()),
         // Nodes repeat these.
         (_, ClusterRequest::Join(_) | ClusterRequest::ForwardClient(_)) => ClusterResponse::Busy,
         _ => ClusterResponse::Rejected(UNCONFIRMED.to_owned()),
     };
-    if let ClusterResponse::Status(status) = &mut response
-        && access != PeerAccess::Full
-    {
-        Arc::make_mut(&mut status.topology).copy_shared_state(&Topology::default());
-    }
+    hide_details(&mut response, access);
     let outcome = match &response {
         ClusterResponse::Busy => None,
         ClusterResponse::TimedOut => Some(AuditOutcome::Unknown),
@@ -49,10 +49,28 @@ pub(super) async fn respond(
     };
     if let Some((action, outcome)) = action.zip(outcome) {
         let login = connection.credentials.login.as_ref();
-        let actor = actor_at(remote).with_user(login.map_or(NODE_USER, |login| &login.user));
+        let actor = match access {
+            PeerAccess::OlderStranger => actor_at(remote),
+            _ => actor_at(remote).with_user(login.map_or(NODE_USER, |login| &login.user)),
+        };
         audit::record(&actor, &action, outcome);
     }
     Ok(response)
+}
+
+/// Removes the shared users and scripts, and the ID that would give this peer more access.
+fn hide_details(response: &mut ClusterResponse, access: PeerAccess) {
+    match (response, access) {
+        (_, PeerAccess::Full) => {}
+        (ClusterResponse::Status(status), _) => {
+            Arc::make_mut(&mut status.topology).copy_shared_state(&Topology::default());
+        }
+        (ClusterResponse::Identity { node, .. }, PeerAccess::OlderStranger) => {
+            *node = NodeId::new([0; 20]);
+        }
+        (ClusterResponse::Identity { cluster, .. }, _) => *cluster = HIDDEN_CLUSTER,
+        _ => {}
+    }
 }
 
 /// A peer of the cluster port, for the audit trail.

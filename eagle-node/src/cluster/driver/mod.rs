@@ -139,6 +139,8 @@ pub(super) enum ControlEvent {
     },
     /// This node's local address on a connection with another node.
     LocalAddress(IpAddr),
+    /// Another node has connected, and one of the two has refused the other.
+    DeniedNode,
     /// Attaches the node's replica controller, which makes it a primary or a replica.
     AttachReplica(Arc<ReplicaController>),
     /// This node has a proposal as the primary of its group.
@@ -498,7 +500,7 @@ impl ClusterThread {
         let version = (control_plane.cluster_id(), member.applied_index(), is_confirmed);
         if self.members_version.replace(version) != Some(version) {
             let key = Arc::clone(&self.store.node_key);
-            let members = KnownMembers::new(control_plane.id(), key, member, is_confirmed);
+            let members = KnownMembers::new(&control_plane.identity, key, member, is_confirmed);
             self.bus.admission.set_members(members);
         }
     }
@@ -551,6 +553,7 @@ impl ClusterThread {
                 // A link may have connected.
                 self.are_links_outdated = true;
             }
+            ControlEvent::DeniedNode => self.control_plane.on_denied_node(),
             ControlEvent::AttachReplica(replica_controller) => {
                 self.replica_controller = Some(replica_controller);
             }

@@ -10,7 +10,7 @@ use super::{BusOptions, RAFT_TUNING};
 use crate::{
     cluster::{
         ClusterRecoveryError, ClusterRequest, ClusterResponse, StoreError, StoredClusterState,
-        raft::store::ClusterStore,
+        messages::HIDDEN_CLUSTER, raft::store::ClusterStore,
     },
     file_ops,
     topology::{NodeId, NodeKey, SlotSet},
@@ -26,17 +26,18 @@ pub(crate) async fn recover(
     bus: &BusOptions,
 ) -> Result<Result<SlotSet, Vec<NodeId>>, ClusterRecoveryError> {
     let (mut store, stored) = open_state(path)?;
-    // A voter that refused an old password would be taken for dead.
     bus.admission.set_members(stored.known_members(Arc::clone(&store.node_key)));
     let mut alive = Vec::new();
     for (node, address) in stored.other_voters() {
-        let response =
-            bus.call(&address, ClusterRequest::Identify).await.map(|(response, _)| response);
-        if let Ok(ClusterResponse::Identity { cluster, .. }) = response
-            && cluster == stored.cluster()
-        {
-            alive.push(node);
-        }
+        let is_alive = match bus.call(&address, ClusterRequest::Identify).await {
+            // A node that does not know this one's key hides its cluster, or refuses it.
+            Ok((ClusterResponse::Identity { cluster, .. }, _)) => {
+                [stored.cluster(), HIDDEN_CLUSTER].contains(&cluster)
+            }
+            Ok(_) => false,
+            Err(error) => error.is_denied,
+        };
+        alive.extend(is_alive.then_some(node));
     }
     if stored.is_majority_with(alive.len()) {
         return Ok(Err(alive));

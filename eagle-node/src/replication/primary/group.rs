@@ -138,6 +138,9 @@ impl ReplicationSource {
             let has_nothing = link.awaits_snapshot();
             has_nothing || !link.sync_request.handshake.node.is_some_and(is_reincarnated)
         });
+        // A node that was removed must get no further writes.
+        let is_removed = |node| view.topology.was_removed(node);
+        self.links.retain(|link| !link.sync_request.handshake.node.is_some_and(is_removed));
         let before = group_state.in_sync.elected_epoch();
         group_state.in_sync.load_topology(&view.topology, view.me, initial_offset, now_ms);
         // The node's log files may be stale, or are not checked yet.

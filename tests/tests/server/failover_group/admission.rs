@@ -9,7 +9,7 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-use super::fixture::{LONG_TIMEOUT, TestGroup};
+use super::fixture::{LONG_TIMEOUT, TestGroup, words};
 
 /// A group without a secret, whose nodes have these options.
 fn form(options: &str, login: &'static str) -> TestGroup {
@@ -185,4 +185,61 @@ fn a_removed_node_learns_of_it_without_the_password() {
     let args = Vec::from_iter(args.split(' '));
     let witness = ServerProcess::spawn_at(&eagledb_path(), &dir, port, &[], &args);
     assert!(witness.wait_for_log("is now in a cluster of 1 nodes"), "{}", witness.log());
+}
+
+#[test]
+fn no_node_founds_a_group_beside_one_with_which_it_cannot_authenticate() {
+    // A member returns with its data, but without `nodes.conf` and the password. First its seed
+    // refuses it. Then it is empty and its own seed, and refuses the members' heartbeats.
+    const DENIAL: &str = "founds no failover group, because it cannot authenticate";
+    let mut group = form("--requirepass pw", "AUTH default pw");
+    let primary = group.wait_for_replicas(2);
+    let lost = (primary + 1) % 3;
+    assert_eq!(group.call(primary, "SET key value"), "OK");
+    for seed in [primary, lost] {
+        group.stop(lost, "KILL");
+        match seed == lost {
+            true => group.lose_disk(lost),
+            false => fs::remove_file(group.dirs[lost].path().join("nodes.conf")).expect("a file"),
+        }
+        let (seed, before) = (group.network.nodes[seed], group.log(lost).len());
+        let options =
+            format!("--shards 2 --failover-group main --requirepass other --cluster-join {seed}");
+        assert!(group.try_start(lost, &words(&options)));
+        let log = || group.log(lost).split_off(before);
+        group.wait_for("the denial", || log().contains(DENIAL).then_some(()));
+        assert!(!log().contains("founds the failover group"), "{}", log());
+    }
+}
+
+#[test]
+fn a_node_catches_up_through_members_that_it_does_not_know() {
+    // Two nodes join while it is down. They need its vote once all that it knows have failed.
+    let mut group = form("--requirepass pw", "AUTH default pw");
+    let primary = group.wait_for_replicas(2);
+    let [other, absent] = [1, 2].map(|distance| (primary + distance) % 3);
+    group.stop(absent, "KILL");
+    let witnesses = [(); 2].map(|()| assert_joins(&group, primary, "--requirepass pw"));
+    let status = |node: &ServerProcess| run_tool("status", node.port(), "-a pw").1;
+    let all_vote = |node: &ServerProcess| status(node).matches(" votes ").count() == 5;
+    group.wait_for("five voters", || witnesses.iter().all(all_vote).then_some(()));
+    // The change of voters has two steps. A later entry commits only after both.
+    group.wait_for_reply(primary, "ACL SETUSER late on >late +ping", "OK");
+    [primary, other].into_iter().for_each(|node| group.stop(node, "KILL"));
+    group.start(absent);
+    group.wait_for_reply(absent, "ACL USERS", "late");
+}
+
+#[test]
+fn a_forgotten_replica_gets_no_more_writes() {
+    // It is stopped, so it does not leave by itself.
+    let group = form("--requirepass pw", "AUTH default pw");
+    let primary = group.wait_for_replicas(2);
+    let replica = (primary + 1) % 3;
+    let status = run_tool("status --json", group.network.nodes[replica].port(), "-a pw").1;
+    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    group.signal(replica, "STOP");
+    let forget = format!("CLUSTER FORGET {}", status["node"].as_str().expect("an ID"));
+    group.wait_for_reply(primary, &forget, "OK");
+    group.wait_for_reply(primary, "INFO replication", "connected_slaves:1");
 }
