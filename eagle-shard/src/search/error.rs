@@ -317,8 +317,8 @@ pub(crate) enum SyntaxHint {
     Number,
     ShapeRelation,
     Dialect2,
-    /// The dialects read a sign before it differently.
-    WideSign,
+    /// The dialects read it differently.
+    Ambiguity,
 }
 
 impl Display for SyntaxHint {
@@ -331,8 +331,8 @@ impl Display for SyntaxHint {
             Self::TextField => f.write_str("expected a TEXT field"),
             Self::NumericField => f.write_str("expected a NUMERIC field"),
             Self::Dialect2 => f.write_str("this syntax needs DIALECT 2"),
-            Self::WideSign => f.write_str(
-                "a '-' or '~' before this covers it only in dialect 1: add parentheses, or DIALECT 2",
+            Self::Ambiguity => f.write_str(
+                "the dialects read this differently: use parentheses and double quotes, or DIALECT 2",
             ),
             Self::Number => f.write_str("expected a number"),
             Self::ShapeRelation => f.write_str("expected WITHIN, CONTAINS, INTERSECTS or DISJOINT"),

@@ -14,9 +14,9 @@
 //! It is an operator-precedence parser with an explicit stack, so deep nesting needs no recursion.
 //! Dialect 1 has other precedences than the later ones ([`PendingOperator::ends_before`]), and
 //! fewer kinds of operands. A request without `DIALECT` may use all kinds. The text never selects
-//! the precedences, because a part of it may come from an application's user. But such a request is
-//! refused if a sign covers several conditions: its author may expect dialect 2, and a filter such
-//! as `-@owner:{tom} $text` would find more.
+//! the precedences, because a part of it may come from an application's user. But a query with
+//! such an operand is refused where dialect 1 would find more than its author may expect, as with
+//! `-@owner:{tom} $text`, or would restrict a term to another field.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -33,6 +33,8 @@ mod chinese;
 mod filters;
 mod scanner;
 mod terms;
+
+use std::cell::Cell;
 
 use ahash::AHashMap;
 
@@ -78,8 +80,8 @@ struct QueryParser<'a> {
     is_dialect_1: bool,
     /// The query has an operand that dialect 1 lacks.
     has_newer_operand: bool,
-    /// The first offset at which a `-` or `~` covers a further condition.
-    wide_sign: Option<usize>,
+    /// The first offset that must not be read as in dialect 1 beside such an operand.
+    ambiguity: Cell<Option<usize>>,
     operators: Vec<PendingOperator>,
     scope: FieldScope,
     parameters: AHashMap<&'a [u8], &'a [u8]>,
@@ -212,7 +214,7 @@ impl<'a> QueryParser<'a> {
             ctx,
             is_dialect_1: ctx.dialect == 1,
             has_newer_operand: false,
-            wide_sign: None,
+            ambiguity: Cell::new(None),
             operators: Vec::new(),
             scope: ctx.scope.clone(),
             parameters: ctx.parameters.iter().copied().collect(),
@@ -242,9 +244,9 @@ impl<'a> QueryParser<'a> {
         if self.peek().is_some() {
             return Err(self.error());
         }
-        if let Some(offset) = self.wide_sign.filter(|_| self.has_newer_operand) {
+        if let Some(offset) = self.ambiguity.get().filter(|_| self.has_newer_operand) {
             self.at = offset;
-            return Err(self.syntax_error(Some(SyntaxHint::WideSign)));
+            return Err(self.syntax_error(Some(SyntaxHint::Ambiguity)));
         }
         query.check_distance_names(self.ctx.definition)?;
         Ok(query)
@@ -264,12 +266,34 @@ impl<'a> QueryParser<'a> {
         }
     }
 
-    /// Notes that a further condition begins here, which each pending sign then covers.
-    fn note_further_condition(&mut self) {
-        use PendingOperator::{Not, Optional, Parenthesis};
+    fn note_ambiguity(&self) {
+        self.ambiguity.set(self.ambiguity.get().or(Some(self.at)));
+    }
+
+    /// Notes that a further condition begins here, which each pending sign and field then covers.
+    fn note_further_condition(&self) {
+        use PendingOperator::{Not, Optional, Parenthesis, Scope};
         let mut pending = self.operators.iter().rev().take_while(|it| !matches!(it, Parenthesis));
-        if self.wide_sign.is_none() && pending.any(|it| matches!(it, Not | Optional)) {
-            self.wide_sign = Some(self.at);
+        if pending.any(|it| matches!(it, Not | Optional | Scope(_))) {
+            self.note_ambiguity();
+        }
+    }
+
+    /// Notes if this token mixes `|` with an intersection under a sign. Dialect 1 makes that
+    /// narrower, so it would exclude less.
+    fn note_mixed_operators(&self, next: TokenKind) {
+        use PendingOperator::{And, Not, Optional, Or, Parenthesis};
+        let mut pending = self.operators.iter().rev().take_while(|it| !matches!(it, Parenthesis));
+        let is_mixed = match next {
+            TokenKind::End | TokenKind::Close => false,
+            TokenKind::Or => pending.any(|it| matches!(it, And(_))),
+            _ => pending.any(|it| matches!(it, Or(_))),
+        };
+        if self.is_dialect_1
+            && is_mixed
+            && self.operators.iter().any(|it| matches!(it, Not | Optional))
+        {
+            self.note_ambiguity();
         }
     }
 
@@ -282,6 +306,7 @@ impl<'a> QueryParser<'a> {
                 self.apply_attributes(&mut operand)?;
                 continue;
             }
+            self.note_mixed_operators(next);
             operand = self.reduce(operand, next)?;
             match next {
                 TokenKind::End if self.operators.is_empty() => return Ok(operand.clause),

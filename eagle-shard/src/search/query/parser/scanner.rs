@@ -124,7 +124,14 @@ impl<'a> QueryParser<'a> {
             return false;
         }
         match self.is_dialect_1 {
-            true => self.has_newer_operands() && self.rest().starts_with(b"''"),
+            true if self.rest().starts_with(b"''") => self.has_newer_operands(),
+            true => {
+                // The other dialects have a phrase here.
+                if self.has_newer_operands() && self.closing_quote().is_some() {
+                    self.note_ambiguity();
+                }
+                false
+            }
             false => self.closing_quote().is_some(),
         }
     }

@@ -206,13 +206,28 @@ fn newer_operands_are_allowed_unless_the_request_names_dialect_1() {
 }
 
 #[test]
-fn a_sign_that_covers_several_conditions_is_refused_beside_newer_operands() {
+fn what_dialect_1_would_widen_is_refused_beside_newer_operands() {
     // Dialect 1 would find more than the dialect that has these operands.
-    for query in ["-@kind:{k} $name", "~b @kind:{$name}", "$name -b c", "-b|c =>[KNN 1 @v $vector]"]
-    {
+    for query in [
+        "-@kind:{k} $name",
+        "~b @kind:{$name}",
+        "$name -b c",
+        "-b|c =>[KNN 1 @v $vector]",
+        "@title:$name|@note:b",
+        "$name -(@title:b|@note:b)",
+        "$name -(@kind:{k} b|c)",
+        "$name @title:'b c'",
+    ] {
         assert!(explain_in(None, query).ends_with("or DIALECT 2"), "{query}");
     }
-    for query in ["(-@kind:{k}) $name", "-(b $name)", "$name -b", "-b -@kind:{$name}"] {
+    for query in [
+        "(-@kind:{k}) $name",
+        "-(b $name)",
+        "$name -b",
+        "-b -@kind:{$name}",
+        "(@title:$name)|(@note:b)",
+        "$name it's @kind:{'k'}",
+    ] {
         assert_eq!(explain_in(None, query), explain(query));
     }
 }
@@ -267,7 +282,7 @@ fn a_newer_operand_binds_like_one_of_dialect_1() {
         if expected.starts_with("Syntax error") {
             assert!(found.starts_with("Syntax error"), "{left}{newer} {right}: {found}");
         } else if found.ends_with("or DIALECT 2") {
-            assert!([left, right].concat().contains(['-', '~']), "{found}");
+            assert!([left, right].concat().contains(['-', '~', ':']), "{found}");
         } else {
             assert_eq!(found, expected, "{left}{newer} {right}");
             accepted += 1;
