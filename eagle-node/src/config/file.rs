@@ -431,7 +431,9 @@ impl ConfigBuilder {
         let channels = self.config.default_channel_access();
         let lines = std::mem::take(&mut self.users);
         for UserLine { args, source, .. } in &lines {
-            let name = String::from_utf8_lossy(&args[0]).into_owned();
+            // By a mistake in quoting, the name may include a password.
+            let name = args[0].split(u8::is_ascii_whitespace).next().unwrap_or_default();
+            let name = String::from_utf8_lossy(name).into_owned();
             let make_error = |reason: String| ConfigError {
                 source: Some(source.clone()),
                 reason: format!("'user' {name}: {reason}"),

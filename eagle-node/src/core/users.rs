@@ -30,7 +30,9 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
-        repeat_certificate_login(session, &core.config);
+        if !session.is_in_transaction() {
+            repeat_certificate_login(session, &core.config);
+        }
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
@@ -48,16 +50,18 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
 }
 
-/// Logs a client in whose certificate names a user that the node has learned of by catching up.
+/// Changes the user of a client whose certificate names one that the node has learned of late.
 fn repeat_certificate_login(session: &mut Session, config: &Config) {
-    let has_caught_up = !config.acl.default_user().is_provisional;
-    if let Some(names) = session.access.unknown_names.take_if(|_| has_caught_up)
-        && session.access.login.is_none()
-        && let Some(Ok(user)) = config.acl.find_certificate_user(&names, config.tls.user_field)
+    let Some(names) = session.access.certificate_names.clone() else { return };
+    let connected_us = session.activity.created_us;
+    if let Some(Ok(user)) = config.acl.find_certificate_user(&names, config.tls.user_field)
+        && let Some(change) = user.late_change
+        && (change.outdated_since_us..=change.learned_us).contains(&connected_us)
+        && (user.name() != session.user.name() || !session.is_authenticated())
     {
         session.log_in(user);
-        session.access.login =
-            Some(LoginRecord::by_certificate(session.activity.created_us).into());
+        session.access.login = Some(LoginRecord::by_certificate(connected_us).into());
+        session.access.certificate_names = Some(names);
     }
 }
 
@@ -139,8 +143,6 @@ impl Core {
                 session.access.login = Some(LoginRecord::by_certificate(now.mono_us).into());
             }
             Some(Err(name)) => {
-                let is_provisional = self.config.acl.default_user().is_provisional;
-                session.access.unknown_names = is_provisional.then(|| names.clone().into());
                 let actor =
                     AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
                 audit::record_failed_login(&actor.with_user(name), "CERTIFICATE", "WRONGUSER");
@@ -149,6 +151,8 @@ impl Core {
             }
             None => {}
         }
+        session.access.certificate_names =
+            self.config.cluster.shares_users().then(|| names.clone().into());
         self.sessions.put_back(session);
     }
 

@@ -230,7 +230,7 @@ impl Session {
             protocol: Protocol::Resp2,
             user: acl.default_user().clone(),
             access: AccessState {
-                unknown_names: None,
+                certificate_names: None,
                 is_user_stale: false,
                 auth_state: AuthState::Required,
                 login: None,
@@ -283,6 +283,7 @@ impl Session {
 
     /// Logs in as a user.
     pub fn log_in(&mut self, user: &Arc<AclUser>) {
+        self.access.certificate_names = None;
         self.user = user.clone();
         (self.access.auth_state, self.access.was_authenticated) = (AuthState::Authenticated, true);
         self.update_check_flags();

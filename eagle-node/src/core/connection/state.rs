@@ -48,8 +48,8 @@ pub(crate) struct AccessState {
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.
     pub(crate) login: Option<Box<LoginRecord>>,
-    /// The names in its certificate, if the node's users were provisional and had none of them.
-    pub(crate) unknown_names: Option<Box<CertificateNames>>,
+    /// The names in its certificate, until it logs in otherwise. Only kept with shared users.
+    pub(crate) certificate_names: Option<Box<CertificateNames>>,
     /// It has been authenticated at some point.
     pub(super) was_authenticated: bool,
     /// Whether its user lacks any permission.

@@ -140,12 +140,14 @@ fn describe_arg(rule: AuditRule, args: &[&[u8]], at: usize, is_valid: bool) -> O
                 || matches!(directive.field, ConfigField::Requirepass | ConfigField::Redacted(_));
             (is_valid && !is_secret).then(|| quote(arg))
         }
+        AuditRule::UserNames if arg.starts_with(b">") => None,
         AuditRule::UserRules => match arg.first() {
-            Some(kind @ (b'>' | b'<' | b'#' | b'!')) if at > 0 || !is_valid => {
+            Some(kind @ (b'>' | b'<' | b'#' | b'!')) if at > 0 || !is_valid || *kind == b'>' => {
                 Some(format!("{}{REDACTED}", char::from(*kind)))
             }
             // By a mistake in quoting, the name may include the rules.
-            _ => (is_valid || at == 0 && !arg.contains(&b' ')).then(|| quote(arg)),
+            _ => (is_valid || at == 0 && !arg.iter().any(u8::is_ascii_whitespace))
+                .then(|| quote(arg)),
         },
         AuditRule::Library => Some(quote(parse_library_name(args.last()?).ok()?.as_bytes())),
         _ => Some(quote(arg)),

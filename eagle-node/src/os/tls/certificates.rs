@@ -360,7 +360,8 @@ fn certificate_files_in(directory: &str) -> Result<Vec<String>, TlsError> {
         let extension = path.extension().unwrap_or_default();
         // `openssl rehash` adds name hashes with a numeric extension next to the files.
         let is_hash = extension.to_str().is_some_and(|text| text.parse::<u8>().is_ok());
-        if is_hash
+        // The link of a deleted CA stays, and must not keep the old files in use.
+        if is_hash && crate::file_ops::exists(&path).map_err(unreadable)?
             || ["pem", "crt", "cer"].iter().any(|suffix| extension.eq_ignore_ascii_case(suffix))
         {
             files.push(path.to_string_lossy().into_owned());
