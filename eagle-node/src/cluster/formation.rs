@@ -16,6 +16,8 @@
 //! node founds a group beside one with which it fails to authenticate, since that may have a group.
 //! A *witness* votes and has no data. A *tick* is 100 ms.
 
+use std::collections::BTreeSet;
+
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
 
@@ -36,10 +38,6 @@ const SILENT_SEED_TICKS: u64 = 50;
 /// Ticks for which an empty node without other seeds listens for heartbeats. It may have lost its
 /// directory, and then its former group still sends them.
 const LISTEN_TICKS: u64 = 12;
-
-/// Ticks for which a node that has failed to authenticate here counts as present. A member tries
-/// again within three seconds.
-const DENIED_NODE_TICKS: u64 = 50;
 
 /// Ticks between proposals.
 const RETRY_TICKS: u64 = 5;
@@ -92,7 +90,7 @@ struct Seed {
     /// A request has ended, with or without a response.
     was_asked: bool,
     response: Option<SeedResponse>,
-    /// The authentication of the last request has failed.
+    /// An authentication has failed since its last response. Silence does not reset that.
     is_denied: bool,
     has_warned: bool,
 }
@@ -113,8 +111,8 @@ pub(super) struct GroupFormation {
     pub(super) must_ask_store: bool,
     /// It would have founded one otherwise.
     pub(super) awaits_store: bool,
-    /// When another node has last connected and failed to authenticate.
-    denied_node_at: Option<u64>,
+    /// The nodes that have connected and failed to authenticate, and have not succeeded since.
+    denied_nodes: BTreeSet<NodeId>,
     /// The earliest tick for the next proposal or attempt to join.
     retry_at: u64,
     /// Why it serves nothing, and what the operator can do.
@@ -205,12 +203,14 @@ impl ControlPlane {
             && configured.all(|seed| seed.response.is_some_and(|it| it.node == self.identity.id))
     }
 
-    /// Records that another node has connected, and that the two have failed to authenticate. It
-    /// may have had a heartbeat for an earlier node at this address.
-    pub(super) fn on_denied_node(&mut self) {
-        let is_first = self.formation.denied_node_at.replace(self.now_tick).is_none();
-        let has_no_slots = self.topology().assigned_slot_count() == 0;
-        if is_first && has_no_slots && self.is_single_node() {
+    /// Records whether another node that has connected was admitted. If not, it may have had a
+    /// heartbeat for an earlier node at this address.
+    pub(super) fn on_node_connection(&mut self, node: NodeId, is_admitted: bool) {
+        let is_new = self.topology().assigned_slot_count() == 0 && self.is_single_node();
+        let denied = &mut self.formation.denied_nodes;
+        if is_admitted {
+            denied.remove(&node);
+        } else if is_new && denied.len() < SEEDS_MAX && denied.insert(node) && denied.len() == 1 {
             tracing::warn!(
                 "A node that connects here cannot authenticate. If this node replaces a lost \
                  member, name another member in its cluster-join"
@@ -220,10 +220,9 @@ impl ControlPlane {
 
     /// Why this node must not found a group, if it cannot ask a node that may have one.
     fn denial(&self) -> Option<String> {
-        let is_recent = |at| self.now_tick - at < DENIED_NODE_TICKS;
         let other = match self.formation.seeds.iter().find(|seed| seed.is_denied) {
             Some(seed) => format!("the node with the cluster port {}", seed.address),
-            None if self.is_only_seed() && self.formation.denied_node_at.is_some_and(is_recent) => {
+            None if self.is_only_seed() && !self.formation.denied_nodes.is_empty() => {
                 "a node that connects to it".to_owned()
             }
             None => return None,
@@ -231,7 +230,7 @@ impl ControlPlane {
         Some(format!(
             "This node founds no failover group, because it cannot authenticate with {other}, \
              which may have one. Give all nodes the same password or cluster-secret, and name \
-             them in cluster-join"
+             them in cluster-join. If that node is gone, restart this one"
         ))
     }
 
@@ -247,7 +246,7 @@ impl ControlPlane {
             return;
         };
         (seed.is_pending, seed.was_asked) = (false, true);
-        seed.is_denied = result.as_ref().is_err_and(|error| error.is_denied);
+        seed.is_denied = result.as_ref().is_err_and(|error| error.is_denied || seed.is_denied);
         match result.ok() {
             Some(ClusterResponse::Identity {
                 node, cluster, nodes, group: Some(group), ..

@@ -119,6 +119,10 @@ impl StoredClusterState {
         let proposal = TopologyProposal { request_id: rng.u128(..), entry };
         topology.apply(&proposal).expect("the first node joins");
         topology.copy_shared_state(known);
+        // A detached copy has nothing to do with them.
+        for other in known.nodes().filter(|other| id == old_id && other.id != id) {
+            topology.remember_former_member(other);
+        }
         let (cluster, has_left_cluster) = (rng.u64(1..), self.identity.has_left_cluster);
         let identity = NodeIdentity { has_left_cluster, ..NodeIdentity::of_founder(id, cluster) };
         let new_log = Some(PersistedLog::bootstrapped(id.raft_id(), &topology));

@@ -231,8 +231,8 @@ impl Topology {
             return Err(TopologyError::LastNode);
         }
         self.leave_group(node)?;
-        self.remember_former_member(node);
-        self.nodes.remove(&node);
+        let removed = self.nodes.remove(&node).expect("it is a member");
+        self.remember_former_member(&removed);
         self.cancel_key_migrations(node);
         Ok(())
     }

@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-use super::{NodeId, Topology};
+use super::{NodeId, Topology, TopologyNode};
 
 /// How many removed nodes are remembered.
 const FORMER_MEMBERS_MAX: usize = 64;
@@ -116,11 +116,11 @@ impl Topology {
 
     /// Remembers the key of a node that is being removed. It may still have to vote, and must be
     /// able to find out about its removal.
-    pub(super) fn remember_former_member(&mut self, node: NodeId) {
-        let Some(key) = self.public_key_of(node).cloned() else { return };
+    pub(crate) fn remember_former_member(&mut self, node: &TopologyNode) {
+        let Some(key) = node.addresses.public_key.clone() else { return };
         if self.former_members.len() == FORMER_MEMBERS_MAX {
             self.former_members.remove(0);
         }
-        self.former_members.push((node, key));
+        self.former_members.push((node.id, key));
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! | the peer proves | its access |
 //! | --- | --- |
-//! | the key of a member | full |
+//! | the key of a member | full, except that it cannot join again |
 //! | `cluster-secret`, if this node has one | full |
 //! | otherwise, the password of a cluster admin (`acl::cluster_admin`) | full, once the node's shared users are confirmed |
 //! | nothing, if the node has neither | the same, unless protected mode refuses its host |
@@ -151,7 +151,7 @@ pub(crate) struct BusAdmission {
     config: Box<dyn Fn() -> Arc<Config> + Send + Sync>,
     /// `None` in a subcommand, and before a node has opened its state file.
     members: Mutex<Option<Arc<KnownMembers>>>,
-    /// The key that each keyless member has last used, and when.
+    /// The key that each member has last used, and when, if the topology lacks it.
     keys_in_use: Mutex<BTreeMap<NodeId, (NodePublicKey, Instant)>>,
     /// It is separate from that of the client port, so that a node cannot lock clients out.
     limiter: LoginLimiter,
@@ -198,8 +198,8 @@ impl BusAdmission {
         OwnCredentials { node, secret, logins }
     }
 
-    /// The first login of a cluster admin that `open` recovers with one of its password hashes.
-    /// The others count towards `auth-failures-per-minute`.
+    /// The first login that `open` recovers with a password hash of a cluster admin. The others
+    /// count towards `auth-failures-per-minute`.
     pub(super) fn find_login(
         &self,
         offered: &[SealedLogin],
@@ -209,12 +209,18 @@ impl BusAdmission {
         let (config, peer) = ((self.config)(), PeerAddr::Tcp { remote, local });
         let (limit, now_us) =
             (config.auth_failures_per_minute, self.started.elapsed().as_micros() as u64);
+        // A node that demands no password may still know that of the others, and can prove it.
+        let is_open = config.acl.has_anonymous_cluster_admin();
+        let own_logins = if is_open { config.join_logins() } else { Vec::new() };
         offered.iter().find_map(|sealed| {
-            let user = config.acl.cluster_admin(&sealed.user)?;
             if self.limiter.is_locked_out(&peer, &sealed.user, limit, now_us) {
                 return None;
             }
-            let login = user.passwords().iter().find_map(|hash| open(sealed, hash));
+            let admin = config.acl.cluster_admin(&sealed.user);
+            let own = own_logins.iter().filter(|login| login.user == sealed.user);
+            let own = own.map(|login| PasswordHash::from_password(&login.password.0));
+            let mut hashes = admin.iter().flat_map(|user| user.passwords()).copied().chain(own);
+            let login = hashes.find_map(|hash| open(sealed, &hash));
             if login.is_none() {
                 self.limiter.record_failure(&peer, [&sealed.user, &sealed.guess_id], limit, now_us);
             }
@@ -234,11 +240,20 @@ impl BusAdmission {
         if by_key == Some(PeerAccess::Full) {
             return Ok(PeerAccess::Full);
         }
-        let is_upgrading = members.as_ref().is_some_and(|members| !members.has_node_keys());
-        let fallback =
-            by_key.or((peer.is_older && is_upgrading).then_some(PeerAccess::OlderStranger));
+        let fallback = by_key.or(peer.is_older.then_some(PeerAccess::OlderStranger));
         self.access_without_key(members.as_deref(), peer, now)
             .or_else(|refusal| fallback.ok_or(refusal))
+    }
+
+    /// Whether a peer would have full access if its key were unknown.
+    pub(super) fn admits_without_key(&self, peer: &PeerCredentials) -> bool {
+        let access = self.access_without_key(self.members().as_deref(), peer, Instant::now());
+        access == Ok(PeerAccess::Full)
+    }
+
+    /// Whether the upgrade from 0.4.0 is not finalized.
+    pub(super) fn is_upgrading(&self) -> bool {
+        self.members().is_some_and(|members| !members.has_node_keys())
     }
 
     fn access_without_key(
@@ -268,13 +283,22 @@ impl BusAdmission {
                 return Err(PeerRefusal::ProtectedMode);
             }
         }
-        match members.is_none_or(|members| members.are_users_confirmed || members.is_alone()) {
-            true => Ok(PeerAccess::Full),
-            false => Ok(PeerAccess::Unconfirmed),
+        if members.is_some_and(|members| !members.are_users_confirmed && !members.is_alone()) {
+            return Ok(PeerAccess::Unconfirmed);
         }
+        // A member whose state file is from before the upgrade has a new key, and must be reached.
+        if let Some((node, key)) = peer.node.zip(peer.key.clone())
+            && members.is_some_and(|members| members.topology.node(node).is_some())
+        {
+            self.keys_in_use
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(node, (key, now));
+        }
+        Ok(PeerAccess::Full)
     }
 
-    /// The key that a member is using, if the topology has none for it.
+    /// The key that a member is using, if the topology lacks it.
     pub(crate) fn key_in_use(&self, node: NodeId, now: Instant) -> Option<NodePublicKey> {
         let keys = self.keys_in_use.lock().unwrap_or_else(PoisonError::into_inner);
         keys.get(&node)
@@ -296,9 +320,16 @@ impl BusAdmission {
     /// Checks a node that has accepted this one's connection. It need not be a cluster admin here,
     /// if it knows a password that this node has offered.
     pub(super) fn check_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
-        match self.access_of(peer, Instant::now()) {
-            _ if peer.login.is_some() => Ok(()),
-            Ok(PeerAccess::FormerMember) => Err(PeerRefusal::Password),
+        let now = Instant::now();
+        let has_key_in_use = peer
+            .node
+            .and_then(|node| self.key_in_use(node, now))
+            .is_some_and(|key| peer.key == Some(key));
+        let is_alone = self.members().is_some_and(|members| members.is_alone());
+        match self.access_of(peer, now) {
+            _ if peer.login.is_some() || has_key_in_use => Ok(()),
+            // A recovered node must notice that the others run again.
+            Ok(PeerAccess::FormerMember) if !is_alone => Err(PeerRefusal::Password),
             access => access.map(drop),
         }
     }
@@ -307,8 +338,7 @@ impl BusAdmission {
     /// the address that it was given, so that it can replace a lost member during an upgrade.
     pub(super) fn check_older_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
         let Err(refusal) = self.check_acceptor(peer) else { return Ok(()) };
-        let members = self.members();
-        let is_upgrading = members.as_ref().is_some_and(|members| !members.has_node_keys());
+        let (members, is_upgrading) = (self.members(), self.is_upgrading());
         let is_alone = members.as_ref().is_none_or(|members| members.is_alone());
         let has_slots = members.is_some_and(|members| members.topology.assigned_slot_count() > 0);
         match refusal {
@@ -382,6 +412,8 @@ mod tests {
                 [access(2, Some(2)), access(4, Some(4))],
                 [PeerAccess::Full, former].map(Some)
             );
+            // A node that has missed its removal would let it join again.
+            assert!(!admission.admits_without_key(&peer(2, Some(2))));
             for (node, seed) in
                 [(2, None), (2, Some(4)), (4, None), (1, Some(4)), (9, Some(1)), (9, Some(9))]
             {

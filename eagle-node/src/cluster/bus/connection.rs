@@ -162,14 +162,22 @@ impl BusOptions {
         Ok(BusConnection { socket, endpoints, node: None, process: None, credentials })
     }
 
-    /// Accepts a connection from another node.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<BusConnection> {
-        timeout(HANDSHAKE_TIMEOUT, self.accept_handshake(stream))
+    /// Accepts a connection from another node. `claimed` gets its ID, even if it is refused.
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+        claimed: &mut Option<NodeId>,
+    ) -> io::Result<BusConnection> {
+        timeout(HANDSHAKE_TIMEOUT, self.accept_handshake(stream, claimed))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    async fn accept_handshake(&self, stream: TcpStream) -> io::Result<BusConnection> {
+    async fn accept_handshake(
+        &self,
+        stream: TcpStream,
+        claimed: &mut Option<NodeId>,
+    ) -> io::Result<BusConnection> {
         let endpoints = configure_socket(&stream)?;
         let mut socket: Box<dyn BusSocket> = match &loaded::current().bus {
             None => Box::new(stream),
@@ -177,9 +185,9 @@ impl BusOptions {
                 Box::new(TlsAcceptor::from(server.for_connection()).accept(stream).await?)
             }
         };
-        let AcceptedPeer { node, process, credentials } =
-            handshake::accept(self, &mut *socket, endpoints).await?;
-        Ok(BusConnection { socket, endpoints, node, process, credentials })
+        let AcceptedPeer { process, credentials } =
+            handshake::accept(self, &mut *socket, endpoints, claimed).await?;
+        Ok(BusConnection { socket, endpoints, node: *claimed, process, credentials })
     }
 
     /// Sends a request to another node on a new connection. Also returns the local address.

@@ -50,8 +50,6 @@ enum HandshakeReply {
 
 /// The result of a handshake, for the accepting node.
 pub(super) struct AcceptedPeer {
-    /// Its node ID. `eagle-node cluster` has none.
-    pub(super) node: Option<NodeId>,
     /// Its process, unless it runs 0.1.0.
     pub(super) process: Option<Arc<PeerProcess>>,
     pub(super) credentials: PeerCredentials,
@@ -91,11 +89,12 @@ pub(super) async fn initiate(
     if is_duplicate { Err(io::Error::other(DUPLICATE_MESSAGE)) } else { Ok(()) }
 }
 
-/// Authenticates a connection from another node.
+/// Authenticates a connection from another node, whose ID `claimed` gets. A subcommand has none.
 pub(super) async fn accept(
     bus: &BusOptions,
     socket: &mut dyn BusSocket,
     endpoints: (SocketAddr, SocketAddr),
+    claimed: &mut Option<NodeId>,
 ) -> io::Result<AcceptedPeer> {
     let greeting: [u8; GREETING_BYTES] = read_array(socket).await?;
     let Some((node, peer_nonce)) =
@@ -104,6 +103,7 @@ pub(super) async fn accept(
         return Err(io::Error::other("it is no node of EagleDB"));
     };
     let (node, nonce) = ((*node != [0; 20]).then(|| NodeId::new(*node)), bus.identity.new_nonce()?);
+    *claimed = node;
     send(socket, &nonce).await?;
     let (has_proofs, own) = (identity::has_proofs(peer_nonce), bus.admission.own_credentials());
     let mut handshake = Handshake { bus, socket, endpoints, greeting, nonce, own };
@@ -132,7 +132,7 @@ pub(super) async fn accept(
     }
     match is_duplicate {
         true => Err(io::Error::other(DUPLICATE_MESSAGE)),
-        false => Ok(AcceptedPeer { node, process, credentials }),
+        false => Ok(AcceptedPeer { process, credentials }),
     }
 }
 

@@ -194,9 +194,9 @@ async fn serve(
             {
                 return forwarding::accept_client(connection, node, client, inbound).await;
             }
-            (BusFrame::Request(request), node) => {
-                let peer = (access, node.is_some_and(|node| bus.admission.is_member(node)));
-                let response = requests::respond(&mut connection, request, peer, events).await?;
+            (BusFrame::Request(request), _) => {
+                let response =
+                    requests::respond(bus, &mut connection, request, access, events).await?;
                 let frame = BusFrame::Response(response).encode(cluster);
                 write_frame(&mut connection.socket, &frame, &bus.traffic).await?;
                 continue;
@@ -204,7 +204,9 @@ async fn serve(
             (BusFrame::Search { .. }, _) if access != PeerAccess::Full => return Ok(()),
             (BusFrame::Publish(_), _) if access != PeerAccess::Full => continue,
             // It may be a new member, which this node has yet to learn of.
-            _ if !bus.admission.takes_frame(access, cluster) => ControlEvent::DeniedNode,
+            (_, Some(node)) if !bus.admission.takes_frame(access, cluster) => {
+                ControlEvent::NodeConnection(node, false)
+            }
             (BusFrame::Raft { from, message }, Some(node)) => {
                 ControlEvent::Raft { cluster, node, from: with_host(from, remote), message }
             }
@@ -230,7 +232,7 @@ async fn serve(
             }
             (_, None) => return Err(io::Error::other("it sent no node ID")),
         };
-        events.send(event).await.map_err(|_| io::ErrorKind::UnexpectedEof)?;
+        send(events, event).await?;
         if !std::mem::replace(&mut is_buffered, true) {
             let buffered = BufReader::with_capacity(READ_BUFFER_BYTES, connection.socket);
             connection.socket = Box::new(buffered);
@@ -245,25 +247,36 @@ async fn open(
     bus: &BusOptions,
     events: &Sender<ControlEvent>,
 ) -> io::Result<(BusConnection, (u64, BusFrame))> {
-    // If the queue is full, the node's next attempt is reported.
-    let report_denial = || drop(events.try_send(ControlEvent::DeniedNode));
-    let accepted = bus.accept(stream).await;
-    let mut connection = accepted.inspect_err(|error| {
-        if error.kind() == io::ErrorKind::PermissionDenied {
-            report_denial();
+    let mut node = None;
+    let mut connection = match bus.accept(stream, &mut node).await {
+        Ok(connection) => connection,
+        Err(error) => {
+            if let Some(node) = node.filter(|_| error.kind() == io::ErrorKind::PermissionDenied) {
+                send(events, ControlEvent::NodeConnection(node, false)).await?;
+            }
+            return Err(error);
         }
-    })?;
+    };
     let frame = next_frame(&mut connection, bus).await;
     let access = bus.admission.access_of(&connection.credentials, Instant::now());
-    match (&frame, connection.node) {
-        (Err(_), Some(_)) => report_denial(),
-        (Ok(_), Some(_)) if access == Ok(PeerAccess::Full) => {
-            let event = ControlEvent::LocalAddress(connection.endpoints.0.ip());
-            events.send(event).await.map_err(|_| io::ErrorKind::UnexpectedEof)?;
+    match node {
+        Some(node) if frame.is_err() => {
+            send(events, ControlEvent::NodeConnection(node, false)).await?
+        }
+        Some(node) if access == Ok(PeerAccess::Full) => {
+            send(events, ControlEvent::LocalAddress(connection.endpoints.0.ip())).await?;
+            // A member's heartbeat leads to a join instead.
+            if matches!(frame, Ok((_, BusFrame::Request(_)))) {
+                send(events, ControlEvent::NodeConnection(node, true)).await?;
+            }
         }
         _ => {}
     }
     Ok((connection, frame?))
+}
+
+async fn send(events: &Sender<ControlEvent>, event: ControlEvent) -> io::Result<()> {
+    events.send(event).await.map_err(|_| io::ErrorKind::UnexpectedEof.into())
 }
 
 async fn next_frame(

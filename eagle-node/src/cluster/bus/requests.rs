@@ -4,7 +4,10 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use tokio::sync::{mpsc::Sender, oneshot};
 
-use super::{admission::PeerAccess, connection::BusConnection};
+use super::{
+    admission::PeerAccess,
+    connection::{BusConnection, BusOptions},
+};
 use crate::{
     acl::NODE_USER,
     audit::{self, AuditActor, AuditOutcome},
@@ -16,15 +19,23 @@ const REMOVED: &str = "NOAUTH A removed node needs the current cluster-secret or
 const OLDER: &str = "NOAUTH This needs the password, which only 0.5.0 and later can prove";
 const UNCONFIRMED: &str = "CLUSTERDOWN The node has no leader, or has not caught up with it";
 
-/// Has the control plane respond to a request, if the peer may make it. `is_member` is whether it
-/// has the ID of a member.
+/// Has the control plane respond to a request, if the peer may make it.
 pub(super) async fn respond(
+    bus: &BusOptions,
     connection: &mut BusConnection,
     request: ClusterRequest,
-    (access, is_member): (PeerAccess, bool),
+    mut access: PeerAccess,
     events: &Sender<ControlEvent>,
 ) -> io::Result<ClusterResponse> {
     let (action, remote) = (describe_change(&request), connection.endpoints.1);
+    let is_member = connection.node.is_some_and(|node| bus.admission.is_member(node));
+    // This node may have missed the removal of a member, whose key must not bring it back.
+    if access == PeerAccess::Full
+        && matches!(request, ClusterRequest::Join(_))
+        && !bus.admission.admits_without_key(&connection.credentials)
+    {
+        access = PeerAccess::Unconfirmed;
+    }
     let mut response = match (access, &request) {
         (PeerAccess::Full, _) | (_, ClusterRequest::Identify) => {
             submit(request, remote, events).await?
@@ -40,7 +51,7 @@ pub(super) async fn respond(
         (_, ClusterRequest::Join(_) | ClusterRequest::ForwardClient(_)) => ClusterResponse::Busy,
         _ => ClusterResponse::Rejected(UNCONFIRMED.to_owned()),
     };
-    hide_details(&mut response, access);
+    hide_details(&mut response, access, bus.admission.is_upgrading());
     let outcome = match &response {
         ClusterResponse::Busy => None,
         ClusterResponse::TimedOut => Some(AuditOutcome::Unknown),
@@ -48,7 +59,7 @@ pub(super) async fn respond(
         _ => Some(AuditOutcome::Ok),
     };
     if let Some((action, outcome)) = action.zip(outcome) {
-        let login = connection.credentials.login.as_ref();
+        let login = connection.credentials.login.as_ref().filter(|_| !is_member);
         let actor = match access {
             PeerAccess::OlderStranger => actor_at(remote),
             _ => actor_at(remote).with_user(login.map_or(NODE_USER, |login| &login.user)),
@@ -59,14 +70,18 @@ pub(super) async fn respond(
 }
 
 /// Removes the shared users and scripts, and the ID that would give this peer more access.
-fn hide_details(response: &mut ClusterResponse, access: PeerAccess) {
+fn hide_details(response: &mut ClusterResponse, access: PeerAccess, is_upgrading: bool) {
     match (response, access) {
         (_, PeerAccess::Full) => {}
         (ClusterResponse::Status(status), _) => {
             Arc::make_mut(&mut status.topology).copy_shared_state(&Topology::default());
         }
-        (ClusterResponse::Identity { node, .. }, PeerAccess::OlderStranger) => {
+        (ClusterResponse::Identity { node, cluster, .. }, PeerAccess::OlderStranger) => {
             *node = NodeId::new([0; 20]);
+            // `cluster recover` of 0.4.0 recognizes a running voter by it.
+            if !is_upgrading {
+                *cluster = HIDDEN_CLUSTER;
+            }
         }
         (ClusterResponse::Identity { cluster, .. }, _) => *cluster = HIDDEN_CLUSTER,
         _ => {}

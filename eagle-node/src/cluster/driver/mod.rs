@@ -139,8 +139,8 @@ pub(super) enum ControlEvent {
     },
     /// This node's local address on a connection with another node.
     LocalAddress(IpAddr),
-    /// Another node has connected, and one of the two has refused the other.
-    DeniedNode,
+    /// Another node has connected, and whether the two have admitted each other.
+    NodeConnection(NodeId, bool),
     /// Attaches the node's replica controller, which makes it a primary or a replica.
     AttachReplica(Arc<ReplicaController>),
     /// This node has a proposal as the primary of its group.
@@ -553,7 +553,9 @@ impl ClusterThread {
                 // A link may have connected.
                 self.are_links_outdated = true;
             }
-            ControlEvent::DeniedNode => self.control_plane.on_denied_node(),
+            ControlEvent::NodeConnection(node, is_admitted) => {
+                self.control_plane.on_node_connection(node, is_admitted)
+            }
             ControlEvent::AttachReplica(replica_controller) => {
                 self.replica_controller = Some(replica_controller);
             }

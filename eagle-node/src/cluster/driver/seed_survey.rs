@@ -142,7 +142,7 @@ async fn respond(
         };
         let (bus, frame) = (bus.clone(), BusFrame::Response(identity.clone()).encode(0));
         tokio::spawn(async move {
-            let mut socket = bus.accept(stream).await?.socket;
+            let mut socket = bus.accept(stream, &mut None).await?.socket;
             match read_frame(&mut socket, &bus.traffic).await?.1 {
                 BusFrame::Request(ClusterRequest::Identify) => {
                     write_frame(&mut socket, &frame, &bus.traffic).await

@@ -11,8 +11,10 @@ use crate::{
     replication::rewind::RewindRequest,
     shared::{
         SharedState,
+        cluster::ClusterView,
         replication::data_set::{DataSetId, DataSetRecord},
     },
+    topology::NodeId,
 };
 
 /// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
@@ -27,8 +29,7 @@ pub(super) fn introduce(
     shared: &SharedState,
     primary: &str,
 ) -> Result<Option<DataSetRecord>, LinkError> {
-    let target =
-        shared.cluster.view().and_then(|view| Some(view.topology.group_of(view.me)?.primary));
+    let target = shared.cluster.view().and_then(|view| member_at(&view, primary));
     connection.authenticate(config, target.and_then(|node| shared.cluster.login_password(node)))?;
     let uses_tls = config.replica.uses_tls && config.tls.port != 0;
     let port = match config.replica.announced_port {
@@ -141,4 +142,15 @@ pub(super) fn offer_rewind(
         return Ok(false);
     };
     Ok(connection.call_for_line(&[b"REPLCONF", b"eagle-rewind", &request])?.starts_with('+'))
+}
+
+/// The member with this host and port, which need not be the primary any more. That comes first,
+/// because a lost member may have the same address.
+fn member_at(view: &ClusterView, address: &str) -> Option<NodeId> {
+    let group = view.topology.group_of(view.me)?;
+    std::iter::once(group.primary).chain(group.members()).find(|node| {
+        view.topology.node(*node).map(|node| &node.addresses).is_some_and(|at| {
+            [at.port, at.tls_port].iter().any(|port| address == format!("{} {port}", at.host))
+        })
+    })
 }

@@ -4,6 +4,7 @@ use std::{fs, sync::Arc};
 
 use eagle_node::acl::password::PasswordHash;
 use eagle_tests::{
+    is_long,
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
 };
@@ -208,6 +209,11 @@ fn no_node_founds_a_group_beside_one_with_which_it_cannot_authenticate() {
         assert!(group.try_start(lost, &words(&options)));
         let log = || group.log(lost).split_off(before);
         group.wait_for("the denial", || log().contains(DENIAL).then_some(()));
+        // It remembers that while the others are silent, for longer than a request may take.
+        let others = [1, 2].map(|distance| (lost + distance) % 3);
+        others.iter().for_each(|node| group.signal(*node, "STOP"));
+        std::thread::sleep(std::time::Duration::from_secs(if is_long() { 8 } else { 3 }));
+        others.iter().for_each(|node| group.signal(*node, "CONT"));
         assert!(!log().contains("founds the failover group"), "{}", log());
     }
 }
@@ -228,6 +234,19 @@ fn a_node_catches_up_through_members_that_it_does_not_know() {
     [primary, other].into_iter().for_each(|node| group.stop(node, "KILL"));
     group.start(absent);
     group.wait_for_reply(absent, "ACL USERS", "late");
+}
+
+#[test]
+fn a_node_with_data_founds_a_group_with_nodes_that_have_only_masterauth() {
+    // They can prove that they know its password, although they demand none themselves.
+    let mut group = TestGroup::new(&[&LONG_TIMEOUT[..], &["--masterauth", "pw"]].concat(), None);
+    (group.secret, group.network.login) = ("", Some("AUTH default pw"));
+    assert!(group.try_start(0, &words("--shards 2 --requirepass pw")));
+    group.wait_for_reply(0, "SET key value", "OK");
+    group.stop(0, "TERM");
+    group.options[0].extend(words("--requirepass pw"));
+    [1, 2, 0].into_iter().for_each(|node| group.start(node));
+    assert_eq!(group.wait_for_replicas(2), 0);
 }
 
 #[test]
