@@ -22,7 +22,7 @@ class Release:
         self.sets = api.watch(f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets")
         self.jobs = api.watch(f"/apis/batch/v1/namespaces/{self.namespace}/jobs")
 
-    def prepare(self, mode, name="shop-eagledb"):
+    def prepare(self, mode, name="shop-eagledb", **keys):
         """Creates the Secrets, and starts the application."""
         self.mode, self.name = mode, name
         path = self.kubelet.folder / "tls"
@@ -32,7 +32,7 @@ class Release:
         certificate, key = (Path(f"{path}.{suffix}").read_text() for suffix in ("crt", "key"))
         files = {"tls.crt": certificate, "tls.key": key, "ca.crt": certificate}
         self.create("secrets", "certificate", stringData=files)
-        self.create("secrets", name, stringData={"password": PASSWORD})
+        self.create("secrets", name, stringData={"password": PASSWORD, **keys})
         self.application = Application(self)
 
     def create(self, kind, name, **fields):

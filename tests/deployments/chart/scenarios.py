@@ -232,7 +232,8 @@ def lose_volumes_after_upload(release):
 
 def manifest(mode, file, name, release):
     # During the rollout, only some nodes announce host names.
-    release.prepare(mode, name)
+    # The earlier manifests need a secret beside the password.
+    release.prepare(mode, name, secret="of the nodes")
     with release.step("apply the earlier manifest"):
         release.apply((REPOSITORY / "tests/fixtures/earlier-manifests" / file).read_text())
     with release.step("apply the current one"), release.replacing_one_at_a_time(len(release.pods)):
