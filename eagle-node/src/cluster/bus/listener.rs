@@ -261,7 +261,7 @@ async fn open(
     let access = bus.admission.access_of(&connection.credentials, Instant::now());
     match node {
         Some(node) if frame.is_err() => {
-            send(events, ControlEvent::NodeConnection(node, false)).await?
+            send(events, ControlEvent::NodeConnection(node, false)).await?;
         }
         Some(node) if access == Ok(PeerAccess::Full) => {
             send(events, ControlEvent::LocalAddress(connection.endpoints.0.ip())).await?;

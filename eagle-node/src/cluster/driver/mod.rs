@@ -554,7 +554,7 @@ impl ClusterThread {
                 self.are_links_outdated = true;
             }
             ControlEvent::NodeConnection(node, is_admitted) => {
-                self.control_plane.on_node_connection(node, is_admitted)
+                self.control_plane.on_node_connection(node, is_admitted);
             }
             ControlEvent::AttachReplica(replica_controller) => {
                 self.replica_controller = Some(replica_controller);
