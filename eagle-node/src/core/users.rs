@@ -31,7 +31,7 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
         if !session.is_in_transaction() {
-            repeat_certificate_login(session, &core.config);
+            repeat_certificate_login(session, &core.config, before);
         }
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
@@ -50,12 +50,14 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
 }
 
-/// Changes the user of a client whose certificate names one that the node has learned of late.
-fn repeat_certificate_login(session: &mut Session, config: &Config) {
+/// Changes the user of a client whose certificate names one that the node has just learned of,
+/// and should have known when the client connected.
+fn repeat_certificate_login(session: &mut Session, config: &Config, before: &acl::Acl) {
     let Some(names) = session.access.certificate_names.clone() else { return };
     let connected_us = session.activity.created_us;
     if let Some(Ok(user)) = config.acl.find_certificate_user(&names, config.tls.user_field)
         && let Some(change) = user.late_change
+        && before.user(user.name()).is_none_or(|known| known.late_change != user.late_change)
         && (change.outdated_since_us..=change.learned_us).contains(&connected_us)
         && (user.name() != session.user.name() || !session.is_authenticated())
     {

@@ -589,7 +589,7 @@ fn the_cluster_port_always_demands_a_certificate() {
     self_sign(&authority, "stranger", 2200);
     for (certificate, reason) in [
         (None, "peer sent no certificates"),
-        (Some("stranger"), "invalid peer certificate"),
+        (Some("stranger"), "is not itself a trusted CA"),
         (Some("server"), "it is no node of EagleDB"),
     ] {
         wait_until(reason, || {

@@ -325,11 +325,15 @@ impl BusAdmission {
             .node
             .and_then(|node| self.key_in_use(node, now))
             .is_some_and(|key| peer.key == Some(key));
-        let is_alone = self.members().is_some_and(|members| members.is_alone());
+        // Such a node joins no other, and only asks its seeds whether they are rivals.
+        let is_lone_primary = (self.config)().cluster.is_failover_group()
+            && self
+                .members()
+                .is_some_and(|it| it.is_alone() && it.topology.failover_group().is_some());
         match self.access_of(peer, now) {
             _ if peer.login.is_some() || has_key_in_use => Ok(()),
             // A recovered node must notice that the others run again.
-            Ok(PeerAccess::FormerMember) if !is_alone => Err(PeerRefusal::Password),
+            Ok(PeerAccess::FormerMember) if !is_lone_primary => Err(PeerRefusal::Password),
             access => access.map(drop),
         }
     }
@@ -412,6 +416,10 @@ mod tests {
                 [access(2, Some(2)), access(4, Some(4))],
                 [PeerAccess::Full, former].map(Some)
             );
+            assert_eq!(
+                admission.check_acceptor(&peer(4, Some(4))).is_ok(),
+                former == PeerAccess::Full
+            );
             // A node that has missed its removal would let it join again.
             assert!(!admission.admits_without_key(&peer(2, Some(2))));
             for (node, seed) in
@@ -420,6 +428,22 @@ mod tests {
                 assert_eq!(access(node, seed), None, "{node} {seed:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_lone_node_of_a_cluster_does_not_trust_a_removed_one() {
+        // It would join the cluster of that node, if its seeds still name it.
+        let admission = admission(FeatureVersion::NEWEST, &[1]);
+        let mut members =
+            Arc::into_inner(admission.members.lock().unwrap().take().unwrap()).unwrap();
+        for node in [2, 3] {
+            let entry = TopologyEntry::NodeForget { node: id(node) };
+            let proposal = TopologyProposal { request_id: 100 + u128::from(node), entry };
+            Arc::make_mut(&mut members.topology).apply(&proposal).unwrap();
+        }
+        assert!(members.is_alone());
+        admission.set_members(members);
+        assert_eq!(admission.check_acceptor(&peer(2, Some(2))), Err(PeerRefusal::Password));
     }
 
     #[test]

@@ -394,6 +394,12 @@ impl<'a> QueryParser<'a> {
     /// Restricts the following terms to these attributes.
     fn enter_scope(&mut self, mut attributes: Vec<usize>) -> Result<(), QueryError> {
         // In dialect 1 nested scopes intersect. Later, the innermost applies.
+        if self.is_dialect_1
+            && self.scope != self.ctx.scope
+            && self.scope.as_deref() != Some(&attributes)
+        {
+            self.note_ambiguity();
+        }
         if let Some(outer) = if self.is_dialect_1 { &self.scope } else { &self.ctx.scope } {
             attributes.retain(|attribute| outer.contains(attribute));
         }

@@ -215,6 +215,7 @@ fn what_dialect_1_would_widen_is_refused_beside_newer_operands() {
         "-b|c =>[KNN 1 @v $vector]",
         "@title:$name|@note:b",
         "$name -(@title:b|@note:b)",
+        "-@title:((b)|@note:$name)",
         "$name -(@kind:{k} b|c)",
         "$name @title:'b c'",
     ] {
