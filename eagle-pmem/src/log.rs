@@ -80,6 +80,7 @@ use crate::record::Record;
 use crate::stage::Stage;
 use crate::superblock::Superblock;
 use crate::sync::LogSyncState;
+use crate::test_hooks::sizes;
 use cold::{ColdState, FileMappedExtents};
 use compact::ExtentSampler;
 use dead::DeadBitmaps;
@@ -231,10 +232,6 @@ impl RecordLocation {
     }
 }
 
-/// The maximum size of the records whose checksums are pending. It is small enough that they are
-/// still in the CPU cache when the checksums are computed.
-const UNCHECKSUMMED_BYTES_MAX: u64 = 128 << 10;
-
 /// Fresh memory is faulted in ahead of the appends, in steps of this size.
 const PREFAULT_STEP_BYTES: u64 = 64 << 10;
 
@@ -287,9 +284,11 @@ impl AppendCursor {
 
     /// Extends the fast path by at least `len` bytes, which must fit.
     fn extend_fast_path(&mut self, len: u64, mapping: &PoolMapping) {
-        self.fast_path_end = self.end.min(self.next + len.max(UNCHECKSUMMED_BYTES_MAX));
+        self.fast_path_end =
+            self.end.min(self.next + len.max(sizes::UNCHECKSUMMED_BYTES_MAX.get() as u64));
         // A group may declare much more than it appends.
-        let wanted = self.fast_path_end.min(self.next + UNCHECKSUMMED_BYTES_MAX);
+        let wanted =
+            self.fast_path_end.min(self.next + sizes::UNCHECKSUMMED_BYTES_MAX.get() as u64);
         if wanted > self.prefaulted_to {
             let end = self.end.min(wanted.next_multiple_of(PREFAULT_STEP_BYTES));
             mapping.prefault(std::mem::replace(&mut self.prefaulted_to, end).max(self.next)..end);

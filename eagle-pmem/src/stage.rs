@@ -41,6 +41,7 @@ pub use recovery::{recover, replay, staged_bytes};
 use crate::error::PoolError;
 use crate::layout::PAGE_BYTES;
 use crate::pool::PoolFile;
+use crate::test_hooks::sizes;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -81,9 +82,6 @@ const GROWTH_FACTOR: usize = 4;
 const HALF_BYTES_MIN: usize = 64 << 10;
 /// A half may take this fraction (1/n) of the free disk space, because deletes need the rest.
 const FREE_SPACE_DIVISOR: u64 = 32;
-/// A half is written once it holds this many bytes, if it has space for twice as many. This is
-/// small enough to stay in the CPU caches.
-const DRAIN_THRESHOLD_BYTES: usize = 256 << 10;
 
 /// Identifies the owner of a stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -157,7 +155,7 @@ impl StageMemory {
         fill(entries);
         let is_written = file.write_all_at(entries, range.start as u64).is_ok();
         entries.clear();
-        entries.shrink_to(DRAIN_THRESHOLD_BYTES);
+        entries.shrink_to(sizes::STAGE_DRAIN_BYTES.get());
         is_written
     }
 
@@ -342,7 +340,7 @@ impl Stage {
     /// Uses about `bytes` of memory at most from now on. What is staged stays.
     pub(crate) fn set_memory_limit(&mut self, bytes: usize) {
         let before = self.usable_bytes_max();
-        self.limit_bytes = (bytes / 2).max(2 * DRAIN_THRESHOLD_BYTES);
+        self.limit_bytes = (bytes / 2).max(2 * sizes::STAGE_DRAIN_BYTES.get());
         if self.usable_bytes_max() < before {
             self.release_pages();
         }
@@ -408,7 +406,7 @@ impl Stage {
 
     /// Whether its contents should be written now.
     pub(crate) fn should_drain(&self) -> bool {
-        self.end >= DRAIN_THRESHOLD_BYTES.min(self.usable_bytes() / 2)
+        self.end >= sizes::STAGE_DRAIN_BYTES.get().min(self.usable_bytes() / 2)
     }
 
     /// Starts writing everything that was staged so far.

@@ -406,7 +406,7 @@ impl Shard {
             exec_options: ExecOptions::default(),
             is_in_atomic_group: false,
             space: SpaceAccount::default(),
-            slice_limits: SliceLimits::STANDARD,
+            slice_limits: SliceLimits::of_server(),
             wants_offload: false,
             buffered_write: None,
             document_bytes_processed: AtomicU64::new(0),

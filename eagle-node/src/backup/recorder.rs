@@ -276,6 +276,7 @@ impl BackupRecorder {
         drop(state);
         self.error = None;
         let Some(progress) = progress else { return self.stop_feed() };
+        eagle_pmem::reached!("backup_timeline_resumed");
         tracing::info!("The backup continues the timeline {}", progress.id);
         self.open_timeline(progress, position);
         items.into_iter().try_for_each(|(unix_ms, item)| self.handle(unix_ms, item))
@@ -457,6 +458,7 @@ impl BackupRecorder {
         let id = TimelineId { group, start_ms: unix_ms, random: entropy() as u32 };
         tracing::info!("The backup continues with the timeline {id}");
         self.spool.save_backlog(id, backlog)?;
+        eagle_pmem::reached!("backup_timeline_promoted");
         self.spool.begin_claim(id, TimelineOrigin::Promotion, self.shared.data_set.id(), false)?;
         self.snapshot_ms = unix_ms;
         let new = TimelineProgress::new(id);

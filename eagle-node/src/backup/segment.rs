@@ -18,6 +18,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut};
+use eagle_pmem::test_hooks::sizes;
 use serde::de::DeserializeOwned;
 
 use super::{error::BackupError, name::ObjectName};
@@ -25,8 +26,6 @@ use crate::release::FeatureVersion;
 
 const MAGIC: &[u8] = b"EAGLESEG";
 const BLOCK_HEADER_BYTES: usize = 12;
-/// A block is written once it has this many bytes, which fit in a CPU's cache.
-const BLOCK_BYTES: usize = 256 << 10;
 
 /// What the payload of a record is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +105,7 @@ impl SegmentWriter {
         self.records.put_u32_le(record.db);
         self.records.put_u32_le(record.payload.len().try_into().map_err(io::Error::other)?);
         self.records.extend_from_slice(record.payload);
-        if self.records.len() >= BLOCK_BYTES { self.flush() } else { Ok(()) }
+        if self.records.len() >= sizes::BACKUP_BLOCK_BYTES.get() { self.flush() } else { Ok(()) }
     }
 
     /// Writes the buffered records as a block, which then survives a crash of the process.

@@ -159,6 +159,7 @@ fn restore_share(
             }
             let dir = Path::new(&config.dir);
             let summary = restore(reader, &catalog, own, dir, Some(AUTOMATIC_MARKER))?;
+            eagle_pmem::reached!("backup_restored");
             summary.skipped.iter().for_each(|error| tracing::warn!("{error}"));
             tracing::warn!("Restored until {}", format_time(summary.until_ms));
         }

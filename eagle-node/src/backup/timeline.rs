@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -21,13 +22,9 @@ use super::{
 };
 use crate::{shared::SharedState, topology::Topology};
 
-/// The uncompressed size at which a segment is sealed.
-const SEGMENT_BYTES: u64 = 16 << 20;
 /// The duration of a segment without writes.
 pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// A snapshot is taken early once the stream since the last one has this many bytes, and this many
-/// times its size. That bounds the time of a restore.
-const EARLY_SNAPSHOT_BYTES: u64 = 1 << 30;
+/// A snapshot is taken early only if the stream since the last one has this many times its size.
 const EARLY_SNAPSHOT_FACTOR: u64 = 4;
 
 /// How far a timeline is. It is saved at a clean shutdown.
@@ -50,7 +47,8 @@ impl TimelineProgress {
     }
 
     pub(super) fn has_long_stream(&self) -> bool {
-        self.stream_bytes > EARLY_SNAPSHOT_BYTES.max(EARLY_SNAPSHOT_FACTOR * self.snapshot_bytes)
+        let bytes_min = sizes::EARLY_SNAPSHOT_BYTES.get() as u64;
+        self.stream_bytes > bytes_min.max(EARLY_SNAPSHOT_FACTOR * self.snapshot_bytes)
     }
 }
 
@@ -125,7 +123,11 @@ impl TimelineWriter {
         (self.offset.offset, self.offset.db) = after;
         self.progress.stream_bytes += commands.len() as u64;
         self.append(RecordKind::Commands, db, commands)?;
-        if self.segment_bytes >= SEGMENT_BYTES { self.seal() } else { Ok(()) }
+        if self.segment_bytes >= sizes::BACKUP_SEGMENT_BYTES.get() as u64 {
+            self.seal()
+        } else {
+            Ok(())
+        }
     }
 
     /// Records what has changed in a cluster or failover group.
@@ -185,6 +187,7 @@ impl TimelineWriter {
             }
             let segment = self.take_segment()?;
             self.spool.seal_segment(self.open_name(), segment, self.progress.unix_ms)?;
+            eagle_pmem::reached!("backup_segment_sealed");
             self.progress.sequence += 1;
         }
         (self.segment_bytes, self.since, self.follows_cut) = (0, Instant::now(), false);

@@ -179,6 +179,7 @@ impl SpoolUploader {
     }
 
     fn record_upload(&self, store: &BackupStore, name: ObjectName) {
+        eagle_pmem::reached!("backup_object_uploaded");
         let mut state = self.state();
         // After the clock was set back, a time in the future would hide a stalled backup.
         let known_ms = Some(state.until_ms).filter(|known_ms| *known_ms <= unix_ms());

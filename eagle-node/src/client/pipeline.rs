@@ -23,6 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{
     encode,
     value::{array_header, frame_len},
@@ -39,8 +40,6 @@ use super::{
 };
 use crate::{core::transaction::multi::stream_batch, os::poll::poll_sockets};
 
-/// Bytes that are sent in one write.
-pub(crate) const BATCH_BYTES: usize = 64 << 10;
 /// The bounds on the limit for requests that await replies. With `sync always`, the limit is about
 /// what two syncs cover.
 const AWAITING_BYTES_MIN: u64 = 512 << 10;
@@ -209,7 +208,7 @@ impl CommandPipeline {
     fn new(stream: Socket, skips_unknown: bool, timeout: Duration) -> Self {
         Self {
             stream,
-            out: Vec::with_capacity(2 * BATCH_BYTES),
+            out: Vec::with_capacity(2 * sizes::PIPELINE_BATCH_BYTES.get()),
             sent: 0,
             database: 0,
             awaiting_replies: VecDeque::new(),
@@ -278,7 +277,7 @@ impl CommandPipeline {
     pub(crate) fn send(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         self.out.extend_from_slice(request);
         self.sent += 1;
-        if self.out.len() >= BATCH_BYTES && !self.replay.is_in_batch {
+        if self.out.len() >= sizes::PIPELINE_BATCH_BYTES.get() && !self.replay.is_in_batch {
             self.flush()
         } else {
             Ok(())
@@ -333,7 +332,7 @@ impl CommandPipeline {
 
     /// Frees its large buffers. All requests must have succeeded.
     pub(crate) fn release_large_buffers(&mut self) {
-        let is_small = |bytes: &Vec<u8>| bytes.capacity() <= 2 * BATCH_BYTES;
+        let is_small = |bytes: &Vec<u8>| bytes.capacity() <= 2 * sizes::PIPELINE_BATCH_BYTES.get();
         self.awaiting_replies.retain(|(_, bytes)| is_small(bytes));
         self.spare_buffers.retain(is_small);
         if !is_small(&self.out) {

@@ -16,11 +16,12 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_shard::slot::SlotId;
 
 use super::{
     LoopbackListeners,
-    pipeline::{BATCH_BYTES, CommandBatch, CommandPipeline, PipelineError},
+    pipeline::{CommandBatch, CommandPipeline, PipelineError},
 };
 use eagle_resp::{encode, encode_into};
 
@@ -188,7 +189,11 @@ impl CoreBatcher<'_> {
         let batch = &mut self.batches[core];
         encode_into(&mut batch.bytes, argv.iter().copied());
         batch.count += 1;
-        if batch.bytes.len() >= BATCH_BYTES { self.send_batch(core) } else { Ok(()) }
+        if batch.bytes.len() >= sizes::PIPELINE_BATCH_BYTES.get() {
+            self.send_batch(core)
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends a core's batch. Blocks while that core is busy.

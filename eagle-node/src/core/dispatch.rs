@@ -23,6 +23,7 @@ mod route;
 pub(crate) mod streamed_value;
 mod timing;
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{Args, ArgsBatch, DecodeResult, Decoder, Protocol};
 use eagle_shard::{
     call::{DbId, KeyRef, RunningCommand, UnixMs},
@@ -42,9 +43,7 @@ use crate::{
     config::Config,
     core::{
         connection::{
-            Session, StopReason, connection_span, cross_protocol, decoder_limits,
-            fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
-            replayed_limits,
+            Session, StopReason, connection_span, cross_protocol, decoder_limits, replayed_limits,
             table::is_proxy,
         },
         dispatch::{
@@ -195,9 +194,9 @@ impl Core {
     /// Whether a session has used up its quota, or the turn has run too long.
     #[inline]
     fn is_quota_exhausted(&mut self, session: &Session) -> bool {
-        session.turn.reply_bytes >= QUOTA_REPLY_BYTES
+        session.turn.reply_bytes >= sizes::QUOTA_REPLY_BYTES.get()
             || !self.runs_without_quota(session)
-                && (session.turn.request_bytes >= QUOTA_REQUEST_BYTES
+                && (session.turn.request_bytes >= sizes::QUOTA_REQUEST_BYTES.get()
                     && !session.runs_stream_batch()
                     || session.turn.commands > 0 && self.is_turn_over_budget())
     }
@@ -686,8 +685,8 @@ fn batch_end(
 ) -> Option<(usize, DispatchFlow)> {
     match flow {
         DispatchFlow::Next if session.is_runnable() => (is_late
-            || session.turn.reply_bytes >= QUOTA_REPLY_BYTES)
-            .then_some((index + 1, DispatchFlow::QuotaExhausted)),
+            || session.turn.reply_bytes >= sizes::QUOTA_REPLY_BYTES.get())
+        .then_some((index + 1, DispatchFlow::QuotaExhausted)),
         DispatchFlow::Next
         | DispatchFlow::Stop
         | DispatchFlow::Restart

@@ -94,9 +94,6 @@ use crate::{
 /// Commands decoded, prefetched and executed together: enough to overlap cache misses, few enough
 /// to stay in L1.
 pub(crate) const BATCH_MAX: usize = 32;
-/// Reading from a connection pauses at this much pending input, unless it is a single incomplete
-/// request.
-pub(crate) const PENDING_INPUT_MAX: usize = 1 << 20;
 
 /// The parameters for creating a core.
 #[derive(Clone, Debug)]

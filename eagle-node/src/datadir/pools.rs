@@ -233,6 +233,7 @@ impl PoolSet {
             let bytes = stage::recover(path, config.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
             if bytes > 0 {
+                eagle_pmem::reached!("stage_recovered");
                 tracing::info!(
                     "Wrote {bytes} bytes to {} that the last process had left in the stage",
                     path.display()

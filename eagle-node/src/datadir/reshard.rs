@@ -23,7 +23,7 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use eagle_pmem::{MapMode, MappedCheckpoint, PoolFile, Superblock};
+use eagle_pmem::{MapMode, MappedCheckpoint, PoolFile, Superblock, test_hooks::sizes};
 use eagle_shard::{
     ExportCursor, ExportedValue,
     call::{DbId, UnixMs},
@@ -49,8 +49,6 @@ const TEMP_EXTENSION: &str = "dealt";
 const BYTES_PER_SYNC: u64 = 64 << 20;
 /// The same with tiering, where only synced records can leave memory.
 const TIERED_BYTES_PER_SYNC: u64 = 4 << 20;
-/// The size of the values that are moved between two commits of the new pools.
-const BYTES_PER_COMMIT: usize = 1 << 20;
 /// Records loaded between two reads of the clock.
 const RECORDS_PER_LOAD_CALL: usize = 100_000;
 
@@ -176,6 +174,7 @@ impl ReshardJob<'_> {
             targets.finish().map_err(|error| file_error(&temp_path(path), &error))?;
         }
         drop(targets);
+        eagle_pmem::reached!("reshard_pools_written");
         let text: String =
             self.old_paths.iter().map(|path| format!("-{}\n", path.display())).collect();
         let text = text
@@ -261,7 +260,7 @@ impl ReshardJob<'_> {
                         .import(db, key, &exported, true, now)
                         .map_err(|_| out_of_space(&self.new_paths[to]))?;
                     uncommitted_bytes += key.bytes.len() + exported.as_bytes().len();
-                    if uncommitted_bytes >= BYTES_PER_COMMIT {
+                    if uncommitted_bytes >= sizes::RESHARD_BYTES_PER_COMMIT.get() {
                         uncommitted_bytes = 0;
                         commit_all(targets, &self.new_paths)?;
                     }
@@ -370,6 +369,7 @@ fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> 
             remove(&index_path(path))?;
             fs::rename(&from, path).map_err(|error| file_error(path, &error))?;
             sync_parent(path)?;
+            eagle_pmem::reached!("reshard_pool_renamed");
         }
     }
     // The marker may name one file by two paths, as with a symbolic link in `pool-dirs`.

@@ -69,6 +69,7 @@ pub(crate) fn restore(shard: &mut Shard, core: u16, accept_damage: bool) {
         }
     }
     let load = move || {
+        eagle_pmem::reached!("indexes_loading");
         let started = Instant::now();
         match loader.run() {
             Some(documents) => tracing::info!(

@@ -515,6 +515,7 @@ impl SnapshotWriter {
             snapshot_id,
             shared: &self.shared,
         };
+        eagle_pmem::reached!("snapshot_encoding");
         let mut file = RdbWriter::begin(target, &header);
         if content.has_keys {
             for frozen in &mut cuts.shards {

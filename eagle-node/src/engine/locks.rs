@@ -498,6 +498,7 @@ impl LockTable {
                     self.not_overtaken.insert(ticket);
                     continue;
                 }
+                eagle_pmem::reached!("lock_waiter_woken");
                 let is_not_overtaken = self.not_overtaken.contains(&ticket);
                 let waiting = self.remove_waiter(ticket);
                 self.just_dequeued = Some((ticket, waiting.client(), is_not_overtaken));
@@ -639,6 +640,7 @@ impl ShardEngine {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
+        eagle_pmem::reached!("request_awaits_lock");
         let keys = self.request_key_hashes(request.kind, context);
         let request = PeerRequest { first_arg: 0, ..request.clone() };
         self.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });

@@ -29,13 +29,10 @@ use std::{
     },
 };
 
+use eagle_pmem::test_hooks::sizes;
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 use crate::origin::CoreId;
-
-/// The capacity of a ring. A core sends a peer at most one message per turn, so a receiver may fall
-/// this many turns behind before the sender has to buffer.
-pub const RING_CAPACITY: usize = 256;
 
 /// Creates the endpoints of a mesh of `cores` cores, in core order.
 ///
@@ -56,7 +53,7 @@ pub fn mesh<T>(cores: u16) -> io::Result<Vec<CoreMesh<T>>> {
         for receiver in 0..meshes.len() {
             // A core's ring to itself stays empty. It keeps the indexing simple.
             let (producer, consumer) =
-                RingBuffer::new(if sender == receiver { 0 } else { RING_CAPACITY });
+                RingBuffer::new(if sender == receiver { 0 } else { sizes::RING_CAPACITY.get() });
             meshes[sender].to.push(producer);
             meshes[receiver].from.push(consumer);
         }
@@ -409,15 +406,15 @@ mod tests {
         let mut endpoints = mesh::<u64>(2).expect("two eventfds");
         let (mut peer, mut me) =
             (endpoints.pop().expect("core 1"), endpoints.pop().expect("core 0"));
-        for number in 0..RING_CAPACITY as u64 {
+        for number in 0..sizes::RING_CAPACITY.get() as u64 {
             assert_eq!(me.post(CoreId(1), number), Ok(()));
         }
         assert_eq!(me.post(CoreId(1), 9_999), Err(9_999));
         assert_eq!(peer.receive(CoreId(0)), Some(0));
         assert_eq!(me.post(CoreId(1), 9_999), Ok(()));
         let rest: Vec<u64> = std::iter::from_fn(|| peer.receive(CoreId(0))).collect();
-        assert_eq!(rest.len(), RING_CAPACITY);
-        assert_eq!((rest[0], rest[RING_CAPACITY - 1]), (1, 9_999));
+        assert_eq!(rest.len(), sizes::RING_CAPACITY.get());
+        assert_eq!((rest[0], rest[sizes::RING_CAPACITY.get() - 1]), (1, 9_999));
     }
 
     #[test]

@@ -47,6 +47,8 @@ use std::{
     time::Duration,
 };
 
+use eagle_pmem::test_hooks::sizes;
+
 use self::{cold_reader::ColdReader, direct::DirectIoWriter, scrub_reader::ScrubReader};
 use super::{
     checkpoint::CHECKPOINT_TAG,
@@ -77,9 +79,6 @@ const RETRY_TAG: u32 = 8 << 24;
 /// write's piece.
 const KIND_MASK: u32 = !0 << 24;
 
-/// Writes of at least this size bypass the page cache even if no sync is awaited. They hold many
-/// staged commits, and the copy would cost more than the wait.
-const DIRECT_BYTES_MIN: u64 = 256 << 10;
 /// A write of more pieces does not sync itself, because each would flush the device.
 const SYNCED_PIECES_MAX: usize = 4;
 /// The longest chain of linked writes. With more pieces, the sync is submitted after they have
@@ -463,7 +462,8 @@ impl PoolIo {
         let is_aligned = || write.pieces.iter().all(WriteRange::is_aligned);
         let has_few_pieces = pieces <= SYNCED_PIECES_MAX;
         let is_worthwhile = write.needs_sync && has_few_pieces
-            || write.pieces.iter().map(|piece| piece.left).sum::<u64>() >= DIRECT_BYTES_MIN;
+            || write.pieces.iter().map(|piece| piece.left).sum::<u64>()
+                >= sizes::DIRECT_WRITE_BYTES_MIN.get() as u64;
         let mut direct = self.direct.as_mut().filter(|direct| {
             is_worthwhile
                 && !write.must_use_cache

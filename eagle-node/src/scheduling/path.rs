@@ -10,11 +10,6 @@
 
 use super::load::{BUSY_LOAD, NodeLoad, PARALLEL_LOAD};
 
-/// The maximum size of a direct transaction's requests. Larger ones are worth the messages, and
-/// must not stop several cores.
-pub(crate) const DIRECT_BYTES_MAX: usize = 64 << 10;
-/// The maximum number of its commands, or of the keys of one command.
-pub(crate) const DIRECT_ITEMS_MAX: usize = 256;
 /// A thread with messages for more cores wakes them. Borrowed turns run one after the other, and
 /// would make each step of a transaction on all shards slower on a larger host.
 pub(crate) const BORROWED_TURNS_MAX: usize = 16;

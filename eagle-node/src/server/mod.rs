@@ -47,7 +47,6 @@ mod watchdog;
 
 use std::{
     io,
-    ops::RangeInclusive,
     sync::{
         Arc,
         atomic::Ordering,
@@ -57,7 +56,7 @@ use std::{
     time::Duration,
 };
 
-use eagle_pmem::MapMode;
+use eagle_pmem::{MapMode, test_hooks::sizes};
 use eagle_shard::shard::ShardConfig;
 
 use self::{
@@ -128,11 +127,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it probes how long requests wait for their cores. Not a multiple of the cores' tick,
 /// which would always sample them in the same phase.
 const PROBE_INTERVAL: Duration = Duration::from_millis(270);
-/// Maximum number of ordinary requests that a core may have in flight to each other core.
-const IN_FLIGHT_REQUESTS_MAX: u32 = 4096;
-/// The range of extent sizes (the units of allocation) in a shard's log. A 64 KiB chunk of a long
-/// string fits into any of them. Otherwise a full cache would need adjacent free extents for it.
-const EXTENT_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
+/// The size of the smallest extent (the unit of allocation) in a shard's log. A 64 KiB chunk of a
+/// long string fits into it. Otherwise a full cache would need adjacent free extents for a chunk.
+const EXTENT_BYTES_MIN: u64 = 128 << 10;
 /// The usual number of extents in a shard's share of `maxmemory`, because some are open or kept for
 /// reuse and do not count.
 const EXTENTS_PER_LIMIT_MIN: u64 = 256;
@@ -562,7 +559,7 @@ fn core_config(
         shard,
         // With a pool, replies wait until the event loop reports that the writes are done.
         commit: if pool.is_some() { CommitMode::Reported } else { CommitMode::Volatile },
-        peer_credit: IN_FLIGHT_REQUESTS_MAX,
+        peer_credit: sizes::IN_FLIGHT_REQUESTS_MAX.get() as u32,
         message_bytes_max: MESSAGE_BYTES_MAX,
         seed: entropy(),
         stopwatch: Stopwatch(monotonic_ns),
@@ -596,8 +593,8 @@ fn extent_bytes(maxmemory: u64, shards: u16) -> usize {
     // The smallest extent is half empty with one chunk of a long string. Only tiny shares use it.
     const TINY_SHARE_BYTES: u64 = 16 << 20;
     let share = if maxmemory == 0 { u64::MAX } else { maxmemory / u64::from(shards) };
-    let least = EXTENT_BYTES.start() * if share < TINY_SHARE_BYTES { 1 } else { 2 };
-    1 << (share / EXTENTS_PER_LIMIT_MIN).clamp(least, *EXTENT_BYTES.end()).ilog2()
+    let least = EXTENT_BYTES_MIN * if share < TINY_SHARE_BYTES { 1 } else { 2 };
+    1 << (share / EXTENTS_PER_LIMIT_MIN).clamp(least, sizes::EXTENT_BYTES.get() as u64).ilog2()
 }
 
 impl<'a> From<&'a Config> for ListenConfig<'a> {

@@ -86,6 +86,7 @@ impl PoolRepair {
                 }
             }
         }
+        eagle_pmem::reached!("pools_repaired");
         tracing::warn!("The pools are usable after the disk error");
         shared.restart.get_or_init(|| RestartReason::Storage);
     }

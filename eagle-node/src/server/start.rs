@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use eagle_pmem::SlotMap;
+use eagle_pmem::{SlotMap, test_hooks::sizes};
 
 use super::{
     MainEvent, core_config, extent_bytes, import_error, launch, log_pools, preflight,
@@ -330,6 +330,7 @@ pub(super) fn open_pools(
     if new_seed.is_some() && plan.import.is_some() {
         contents::remove_old_definitions(dir).map_err(import_error)?;
     }
+    eagle_pmem::reached!("pools_opened");
     log_pools(config);
     Ok(StartupData { params, pools, plan, state: (loading, features, data_set) })
 }
@@ -399,7 +400,8 @@ fn tiered_extent_bytes(maxmemory: u64, shards: u16) -> usize {
     const EXTENTS_PER_SHARE_MIN: u64 = 16;
     const EXTENTS_IN_MEMORY_MAX: u64 = 16_384;
     let limit = if maxmemory == 0 { 1 << 30 } else { maxmemory };
-    let usual = (limit / u64::from(shards) / EXTENTS_PER_SHARE_MIN).clamp(256 << 10, 1 << 20);
+    let affordable = limit / u64::from(shards) / EXTENTS_PER_SHARE_MIN;
+    let usual = affordable.clamp(256 << 10, sizes::EXTENT_BYTES.get() as u64);
     1 << usual.max(limit / EXTENTS_IN_MEMORY_MAX).min(8 << 20).ilog2()
 }
 

@@ -118,6 +118,7 @@ pub fn subcommand_names() -> Vec<String> {
 }
 
 fn execute(words: &[String]) -> ToolResult {
+    eagle_pmem::test_hooks::init().map_err(ToolError::refused)?;
     let command = match arguments::parse(words)? {
         ParsedArguments::Print(text) => return Ok((text, 0)),
         ParsedArguments::Serve(directives) => return serve::run(&directives),

@@ -206,6 +206,7 @@ impl Shard {
     ) -> Result<CopyProgress, Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let is_first = cursor == ExportCursor::START;
+        eagle_pmem::reached!("copy_continues", !is_first);
         let may_write_destination = !self.exists(to.0, to.1, now) || replace;
         let found = if is_first {
             self.find_for_read(from.0, from.1, now)

@@ -206,6 +206,7 @@ impl Shard {
 
     /// Removes all keys of a database. Space for the flush record must be reserved.
     fn flush_db_reserved(&mut self, db: DbId) {
+        eagle_pmem::reached!("flush_while_pinned", self.log.bytes_pinned() > 0);
         self.append_flush_record(db);
         let database = &mut self.databases[usize::from(db.0)];
         let old_index = database.key_index.clear();

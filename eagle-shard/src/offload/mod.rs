@@ -27,7 +27,7 @@ mod sliced;
 mod strings;
 mod view;
 
-use eagle_pmem::RecordKind;
+use eagle_pmem::{RecordKind, test_hooks::sizes};
 
 pub use self::{
     estimate::{ValueWork, WorkEstimate},
@@ -51,14 +51,11 @@ use crate::{
     tiering::{FetchRequest, PlannedValue},
 };
 
-/// The bytes of a piece of a long reply.
-const REPLY_PIECE_BYTES: usize = 256 << 10;
 /// What each element of an aggregate counts towards [`SliceLimits::reply_bytes`], at least. So most
 /// long replies are recognized by their header, before any work is wasted.
 const REPLY_ELEMENT_BYTES: u8 = 32;
 
-/// From which size a command is sliced, and the size of a slice. Slices take locks and turns, and
-/// perhaps a thread, so a command runs in one piece up to about 10 ms. A slice takes about 1 ms.
+/// From which size a command is sliced, and the size of a slice.
 #[derive(Clone, Copy, Debug)]
 pub struct SliceLimits {
     /// The longest reply from a collection that is written in one piece.
@@ -76,8 +73,20 @@ pub struct SliceLimits {
 }
 
 impl SliceLimits {
-    /// Those of a server.
+    /// Those of a release build.
     pub const STANDARD: Self = Self::divided_by(1);
+
+    /// The same, unless a test has lowered them.
+    pub(crate) fn of_server() -> Self {
+        Self {
+            reply_bytes: sizes::INLINE_REPLY_BYTES.get(),
+            string_bytes: sizes::INLINE_STRING_BYTES.get(),
+            removed_entries: sizes::INLINE_REMOVED_ENTRIES.get(),
+            inline_ns: sizes::INLINE_NS.get(),
+            slice_entries: sizes::SLICE_ENTRIES.get(),
+            slice_bytes: sizes::SLICE_BYTES.get(),
+        }
+    }
 
     /// The bytes of a string's slice, which cost less than those of entries.
     pub(crate) const fn string_slice_bytes(&self) -> usize {
@@ -88,12 +97,12 @@ impl SliceLimits {
     #[must_use]
     pub const fn divided_by(divisor: usize) -> Self {
         Self {
-            reply_bytes: (1 << 20) / divisor,
-            string_bytes: (8 << 20) / divisor,
-            removed_entries: (16 << 10) / divisor,
-            inline_ns: 10_000_000 / divisor,
-            slice_entries: 1024_usize.div_ceil(divisor),
-            slice_bytes: (128_usize << 10).div_ceil(divisor),
+            reply_bytes: sizes::INLINE_REPLY_BYTES.default as usize / divisor,
+            string_bytes: sizes::INLINE_STRING_BYTES.default as usize / divisor,
+            removed_entries: sizes::INLINE_REMOVED_ENTRIES.default as usize / divisor,
+            inline_ns: sizes::INLINE_NS.default as usize / divisor,
+            slice_entries: (sizes::SLICE_ENTRIES.default as usize).div_ceil(divisor),
+            slice_bytes: (sizes::SLICE_BYTES.default as usize).div_ceil(divisor),
         }
     }
 }
@@ -260,8 +269,8 @@ impl Shard {
 /// Splits a reply into pieces that can be sent and freed separately. It shrinks as they grow.
 fn split_reply(mut reply: Vec<u8>) -> Vec<Vec<u8>> {
     let mut pieces = Vec::new();
-    while reply.len() > 2 * REPLY_PIECE_BYTES {
-        pieces.push(reply.split_off(reply.len() - REPLY_PIECE_BYTES));
+    while reply.len() > 2 * sizes::REPLY_PIECE_BYTES.get() {
+        pieces.push(reply.split_off(reply.len() - sizes::REPLY_PIECE_BYTES.get()));
         // Some allocators copy what they shrink.
         if reply.len() < reply.capacity() / 4 * 3 {
             reply.shrink_to_fit();

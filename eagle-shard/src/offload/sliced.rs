@@ -16,12 +16,12 @@
 
 use std::{fmt, mem};
 
-use eagle_pmem::{CollectionId, FetchOutcome, RecordPins};
+use eagle_pmem::{CollectionId, FetchOutcome, RecordPins, test_hooks::sizes};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::{
-    REPLY_PIECE_BYTES, ReadPlan, RemovalPlan, SourceView, detached::DetachedInput,
-    estimate::BYTE_NS, result::DetachedOutput, strings::StringCopies,
+    ReadPlan, RemovalPlan, SourceView, detached::DetachedInput, estimate::BYTE_NS,
+    result::DetachedOutput, strings::StringCopies,
 };
 use crate::{
     call::{Call, DbId, RunningCommand, UnixMs},
@@ -254,8 +254,8 @@ impl SlicedCommand {
         if let Some(pieces) = self.reply.as_mut().filter(|_| !piece.is_empty()) {
             // Each piece takes a system call.
             match pieces.last_mut() {
-                Some(last) if last.len() + piece.len() <= REPLY_PIECE_BYTES => {
-                    last.reserve_exact(REPLY_PIECE_BYTES - last.len());
+                Some(last) if last.len() + piece.len() <= sizes::REPLY_PIECE_BYTES.get() => {
+                    last.reserve_exact(sizes::REPLY_PIECE_BYTES.get() - last.len());
                     last.extend(piece);
                 }
                 _ => pieces.push(piece),
@@ -391,6 +391,7 @@ impl SlicedCommand {
                 self.unfinished_bytes +=
                     shard.grow_unfinished(|shard| shard.append_import(request.db, key, slice));
                 output.slices.pop_front();
+                eagle_pmem::reached!("sliced_result_partly_written");
                 return Ok(SliceProgress::Wrote(bytes));
             }
             SliceStage::InOnePiece => return Ok(SliceProgress::Ends),
@@ -434,6 +435,7 @@ impl Shard {
             match self.plan_fetch(command.pins.take(), |shard| command.fetch(shard)) {
                 FetchOutcome::Ready => {}
                 FetchOutcome::Waiting(pins) => {
+                    eagle_pmem::reached!("slice_awaits_fetch");
                     command.pins = Some(pins);
                     return Ok(SliceProgress::AwaitsDisk);
                 }

@@ -587,6 +587,8 @@ impl Shard {
     }
 
     pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
+        eagle_pmem::reached!("compaction_started");
+        eagle_pmem::reached!("compaction_while_pinned", self.log.bytes_pinned() > 0);
         self.compactor.last_processed = None;
         self.compactor.is_overdue = false;
         self.compactor.tombstone_bounds = self.log.tombstone_bounds(extent);

@@ -7,15 +7,12 @@
 
 use std::cell::Cell;
 
-use eagle_pmem::{Log, PoolOffset, Record};
+use eagle_pmem::{Log, PoolOffset, Record, test_hooks::sizes};
 
 use crate::{
     dash::{Dash, DashCursor},
     keyspace::offset_of,
 };
-
-/// How many missing records a round requests from one range, unless more were in memory.
-const ROUND_RECORDS_MIN: usize = 1024;
 
 /// What is done about a record that is not in memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,7 +108,7 @@ impl<'a> ValueFetcher<'a> {
             } else {
                 missing += 1;
             }
-            if missing > ROUND_RECORDS_MIN.max(present) {
+            if missing > sizes::FETCH_ROUND_RECORDS_MIN.get().max(present) {
                 break;
             }
         }

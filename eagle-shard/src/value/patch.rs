@@ -41,6 +41,7 @@ mod table;
 
 use eagle_pmem::{
     CollectionId, FORMAT_VERSION_BASE, Log, PoolOffset, Record, RecordKind, RecordParts,
+    test_hooks::sizes,
 };
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
@@ -65,11 +66,6 @@ const DEEP_LEVELS_VERSION: u32 = 9;
 
 /// The number of levels. The base is level 0.
 pub(crate) const LEVELS: usize = 20;
-
-/// Up to this size, rewriting a value is about as cheap as a patch and its lookup.
-const BASE_BYTES_MIN: usize = 512;
-/// The same with tiering, where each further record may cost a read from the disk.
-const TIERED_BASE_BYTES_MIN: usize = 2 << 10;
 
 /// Patches may have one range or splice for so many bytes of the value, since each slows reads.
 const BYTES_PER_CHANGE_MIN: usize = 64;
@@ -226,9 +222,9 @@ impl Shard {
     /// Whether changes to a value of this size are written as patches.
     #[inline]
     pub(crate) fn is_patchable(&self, bytes: usize) -> bool {
-        bytes > BASE_BYTES_MIN
+        bytes > sizes::PATCH_BASE_BYTES_MIN.get()
             && !self.config.is_memory_only
-            && (!self.is_tiered() || bytes > TIERED_BASE_BYTES_MIN)
+            && (!self.is_tiered() || bytes > sizes::TIERED_PATCH_BASE_BYTES_MIN.get())
     }
 
     /// Whether a value of this size can get an id in the patch table.

@@ -65,6 +65,7 @@ mod space_limits;
 mod steady_state;
 mod storage;
 mod supervision;
+mod test_hooks;
 mod tiering;
 mod tls;
 mod transactions;

@@ -81,6 +81,7 @@ impl HandoverDriver {
                         let guard = self.in_progress.try_lock();
                         _guard = Some(guard.map_err(|_| HandoverError::InProgress)?);
                         self.set_paused(true);
+                        eagle_pmem::reached!("handover_paused");
                     }
                     HandoverAction::Propose(entry) => self.propose(*entry, &sender),
                     HandoverAction::ResumeWrites => self.set_paused(false),

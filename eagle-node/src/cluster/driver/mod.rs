@@ -41,6 +41,7 @@ use std::{
     time::Duration,
 };
 
+use eagle_pmem::test_hooks::sizes;
 use tokio::{
     sync::{
         mpsc::{Receiver, Sender, UnboundedSender, channel, unbounded_channel},
@@ -94,8 +95,11 @@ use crate::{
 const TICK: Duration = Duration::from_millis(100);
 /// A voter starts an election after 1 to 2 seconds without a leader. A voter that is silent for 30
 /// seconds is replaced.
-const RAFT_TUNING: RaftTuning =
-    RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 512 };
+const RAFT_TUNING: RaftTuning = RaftTuning {
+    election_ticks: 10..20,
+    voter_timeout_ticks: 300,
+    entries_max: sizes::RAFT_ENTRIES_MAX.default as usize,
+};
 /// Ticks between heartbeats to the voters, and between refreshes of the links in the view.
 const HEARTBEAT_TICKS: u64 = 10;
 /// The capacity of the thread's event queue.

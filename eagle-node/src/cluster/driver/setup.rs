@@ -3,6 +3,8 @@
 
 use std::{fmt, net::TcpListener, path::Path, sync::Arc};
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::RAFT_TUNING;
 use crate::{
     cluster::{
@@ -170,9 +172,10 @@ fn open_store(
 
 /// Raft's timeouts.
 fn raft_tuning(config: &Config) -> RaftTuning {
+    let tuning = RaftTuning { entries_max: sizes::RAFT_ENTRIES_MAX.get(), ..RAFT_TUNING };
     match config.cluster.is_failover_group() {
-        true => RaftTuning { election_ticks: 10..15, ..RAFT_TUNING },
-        false => RAFT_TUNING,
+        true => RaftTuning { election_ticks: 10..15, ..tuning },
+        false => tuning,
     }
 }
 

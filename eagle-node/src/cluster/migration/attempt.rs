@@ -154,6 +154,7 @@ impl OutgoingAttempt {
         if matches!(self.phase, Committing | Announcing | Releasing(Some(_))) {
             return self.on_success(&SourceEvent::Done, context, actions);
         }
+        eagle_pmem::reached!("migration_failed");
         actions.clear();
         let outcome = AttemptOutcome::Failed(reason);
         match self.phase {
@@ -355,6 +356,7 @@ impl OutgoingAttempt {
         context: &MigrationContext,
         actions: &mut ActionQueue,
     ) -> Result<AttemptPhase, AttemptOutcome> {
+        eagle_pmem::reached!("migration_released");
         let released = context.now - self.frozen_at;
         actions.push_back(self.report(SourceReport::Paused(released)));
         if matches!(outcome, Some(AttemptOutcome::Moved)) {

@@ -21,6 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::encode;
 use eagle_shard::rdb::snapshot::STRING_PIECE_BYTES;
 
@@ -42,8 +43,6 @@ use crate::{
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often a keepalive is sent to the replication thread.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes that are read or sent at once.
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// How far the stream has been read.
 #[derive(Debug)]
@@ -99,7 +98,7 @@ impl SlotStream {
             file: file.try_clone().map_err(local_error)?,
             sent: 0,
             requests: RequestParser::default(),
-            buffer: vec![0; CHUNK_BYTES],
+            buffer: vec![0; sizes::STREAM_CHUNK_BYTES.get()],
         };
         let (stop_flag, filter) = (slot_stream.stop_flag.clone(), SlotFilter::new(slots, offset));
         let work = move || {
@@ -124,7 +123,8 @@ impl SlotStream {
             }
             (progress.offset, progress.bytes)
         };
-        let len = usize::try_from(bytes - self.sent).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        let len = usize::try_from(bytes - self.sent).unwrap_or(usize::MAX);
+        let len = len.min(sizes::STREAM_CHUNK_BYTES.get());
         if len > 0 {
             let chunk = &mut self.buffer[..len];
             self.file.read_exact_at(chunk, self.sent)?;
@@ -190,7 +190,7 @@ fn record_writes(
     shared_progress: &SharedProgress,
     stop_flag: &AtomicBool,
 ) -> Result<(), MigrationError> {
-    let (mut chunk, mut matching) = (vec![0; CHUNK_BYTES], Vec::new());
+    let (mut chunk, mut matching) = (vec![0; sizes::STREAM_CHUNK_BYTES.get()], Vec::new());
     let mut last_keepalive = Instant::now();
     while !stop_flag.load(Ordering::Acquire) {
         if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL {

@@ -129,6 +129,7 @@ impl SlotMigrator {
             SourceAction::PingTarget => opened(&mut open.pipelines).ping_all_cores()?,
             SourceAction::Freeze(slots) => {
                 self.shared.cluster.freeze_slots(Some(&Arc::new(slots.iter().collect())));
+                eagle_pmem::reached!("migration_frozen");
             }
             SourceAction::StartBarrier => self.own_cores(open)?.start_write_barrier()?,
             SourceAction::PollBarrier => {

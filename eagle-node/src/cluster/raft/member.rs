@@ -484,6 +484,7 @@ impl RaftMember {
                 }
             }
             let snapshot = Some(ready.snapshot().clone()).filter(|snapshot| !snapshot.is_empty());
+            eagle_pmem::reached!("raft_snapshot_received", snapshot.is_some());
             let is_written = ready.must_sync() || changes_membership(ready.committed_entries());
             let write = LogWrite {
                 hard_state: is_written.then(|| self.raft.raft.hard_state()),

@@ -371,6 +371,7 @@ impl BlockedClients {
     /// Defers a ready key because it is locked.
     pub(crate) fn defer_locked(&mut self, name: DbKey) {
         if let Some(key_queue) = self.key_queue(&name) {
+            eagle_pmem::reached!("ready_key_deferred");
             key_queue.is_ready = true;
             self.ready_but_locked.push(name);
         }

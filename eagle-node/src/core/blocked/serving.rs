@@ -231,6 +231,7 @@ impl Core {
             }
             // The locks keep its item for it while the disk is read.
             None => {
+                eagle_pmem::reached!("blocked_client_awaits_fetch");
                 self.lock_keys_for_waiter(waiter_id, waiter, name, &meta.with_args(args, now));
                 return true;
             }
@@ -278,6 +279,7 @@ impl Core {
         waiter: &BlockedClient,
         context: RequestContext<'_>,
     ) -> bool {
+        eagle_pmem::reached!("blocked_client_served_remotely", waiter.client_core != self.id);
         let args = context.args;
         let start_ns = self.metrics.timing.start_nested();
         let (mut reply, client) = (Vec::new(), (waiter.client_core, waiter.request.conn));
@@ -338,6 +340,7 @@ impl Core {
             keys.iter().map(|key| self.hash_key(key).hashed.hash.raw()).collect();
         let writes = context.meta.spec.writes();
         let client = (waiter.client_core, waiter.request.conn);
+        eagle_pmem::reached!("blocked_client_locks_keys");
         // Readers could prolong a shared lock without end, while the next blocked client waits.
         self.engine.locks.lock(client, true, &hashes);
         let size = WriteSize { may_fail: true, ..WriteSize::default() };
@@ -456,6 +459,7 @@ impl Core {
             // Until the slot is released, its new owner might send the client back.
             && !matches!(reason, SlotRedirect::Moved(slot, _) if self.is_slot_frozen(slot))
         {
+            eagle_pmem::reached!("blocked_client_redirected");
             let durable_position = self.redirect_durable_position(&reason);
             self.reply_to_waiter(waiter_id, encode_error(reason.to_string()), durable_position);
             return true;

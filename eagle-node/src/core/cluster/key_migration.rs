@@ -64,6 +64,7 @@ impl Core {
         if shards.is_empty() {
             return self.complete_fan_out(index, now);
         }
+        eagle_pmem::reached!("migrated_keys_on_both_nodes");
         for (part, (core, keys)) in shards.iter().enumerate() {
             let del_args: OwnedArgs =
                 [&b"DEL"[..]].into_iter().chain(keys.as_args().iter()).collect();

@@ -104,6 +104,7 @@ impl Core {
         {
             return false;
         }
+        eagle_pmem::reached!("command_awaits_frozen_slot");
         self.pause_session(session, row.spec);
         true
     }

@@ -208,6 +208,7 @@ impl Core {
                 // It was closed for another reason since it was counted.
                 continue;
             }
+            eagle_pmem::reached!("client_evicted");
             session.stop_script_without_writes("ERR the client was evicted");
             local.evicted.push(session.conn);
             self.metrics.stats.evicted_clients += 1;

@@ -7,11 +7,13 @@
 
 use std::collections::VecDeque;
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{CloseState, InputBuffer, Session, StopReason, client_limit, state::TurnUsage};
 use crate::{
     config::Config,
     core::{
-        Core, PENDING_INPUT_MAX,
+        Core,
         blocked::table::WakeOn,
         cluster::failover_group::{has_lost_forwarder, predates_demotion},
         connection::{
@@ -68,7 +70,8 @@ impl Core {
         unblock_after_eof(self);
         let mut marked = std::mem::take(&mut self.sessions.to_flush);
         let is_crowded = self.sessions.scheduler.is_crowded(now);
-        let input_max = if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX };
+        let input_max =
+            if is_crowded { PENDING_INPUT_CROWDED } else { sizes::PENDING_INPUT_MAX.get() };
         for conn in marked.drain(..) {
             let Some(session) = self.sessions.all.get_mut(conn) else {
                 continue;

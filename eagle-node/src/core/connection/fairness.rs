@@ -22,25 +22,19 @@
 //!       PING is sent         it is received
 //! ```
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::Session;
 use crate::{
     core::{BATCH_MAX, Core, connection::table::SessionTable},
     origin::{ConnId, TurnTime},
 };
 
-/// Maximum commands per connection and turn. So a turn takes about 100 us, and other requests wait
-/// no longer than that.
-pub const QUOTA_COMMANDS: usize = 256;
-/// The same on a crowded core: about 8 us. A PING next to a 100 MB pipeline waits for one such
-/// turn, rarely two.
+/// [`sizes::QUOTA_COMMANDS`] on a crowded core: about 8 us. A PING next to a 100 MB pipeline waits
+/// for one such turn, rarely two.
 pub const QUOTA_COMMANDS_CROWDED: usize = 8;
-/// Maximum request bytes per connection and turn, except for a single larger request.
-pub const QUOTA_REQUEST_BYTES: usize = 64 << 10;
 /// The approximate request bytes per batch on a connection that delivers migrated keys.
 const MIGRATION_BATCH_BYTES: usize = 16 << 10;
-/// Maximum reply bytes per connection and turn, except for a single larger reply. So turns stay
-/// short when small requests read large values, and the memory limits are enforced between turns.
-pub const QUOTA_REPLY_BYTES: usize = 1 << 20;
 /// On a crowded core, reading pauses at this much pending input. It is small because other clients
 /// wait while bytes are copied from a socket.
 pub(crate) const PENDING_INPUT_CROWDED: usize = 32 << 10;
@@ -111,7 +105,7 @@ impl FairScheduler {
     /// The command quota of a connection in this turn.
     #[inline]
     pub(crate) fn command_quota(&self, now: TurnTime) -> usize {
-        if self.is_crowded(now) { QUOTA_COMMANDS_CROWDED } else { QUOTA_COMMANDS }
+        if self.is_crowded(now) { QUOTA_COMMANDS_CROWDED } else { sizes::QUOTA_COMMANDS.get() }
     }
 
     /// Classifies a session by the commands that it executed in this turn.
@@ -288,7 +282,10 @@ mod tests {
         let mut fixture = FairnessFixture::new(Stopwatch::STOPPED);
         let flood: String = (0..COMMANDS).map(|number| format!("ECHO {number}\r\n")).collect();
         let alone = fixture.turn(PIPELINING, &flood);
-        assert!(alone >= QUOTA_COMMANDS as u64, "{alone} commands: nobody else was there");
+        assert!(
+            alone >= sizes::QUOTA_COMMANDS.get() as u64,
+            "{alone} commands: nobody else was there"
+        );
         fixture.turn(INTERACTIVE, "PING\r\n");
         let (mut done, mut turns) = (alone, 1);
         while fixture.core.has_work() {
@@ -312,10 +309,10 @@ mod tests {
     fn the_end_of_a_pipeline_is_not_an_interactive_client() {
         // Otherwise a single client would make its core crowded, and get the small quota.
         let mut fixture = FairnessFixture::new(Stopwatch::STOPPED);
-        let pipeline = "PING\r\n".repeat(QUOTA_COMMANDS + 2);
+        let pipeline = "PING\r\n".repeat(sizes::QUOTA_COMMANDS.get() + 2);
         for _ in 0..3 {
             let executed = [fixture.turn(PIPELINING, &pipeline), fixture.turn(PIPELINING, "")];
-            assert_eq!(executed, [QUOTA_COMMANDS as u64, 2]);
+            assert_eq!(executed, [sizes::QUOTA_COMMANDS.get() as u64, 2]);
         }
     }
 

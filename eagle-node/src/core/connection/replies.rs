@@ -30,6 +30,7 @@ mod pieces;
 
 use std::collections::VecDeque;
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::ReplyReferences;
 
 pub use self::pieces::{PieceWriter, WriteProgress};
@@ -42,8 +43,6 @@ use crate::{
 
 /// An idle connection does not retain buffers with more capacity than this.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
-/// The size at which a buffer is full: as much as the kernel accepts at once.
-const FULL_BYTES: usize = 256 << 10;
 /// The high and low watermarks for replies queued after a pending one. Execution stops at the first
 /// and resumes below the second, so a client cannot grow the queue.
 const SLOT_WATERMARKS: [usize; 2] = [4096, 2048];
@@ -207,10 +206,10 @@ impl ReplyQueue {
     /// Grows or rotates `out` once it holds many bytes.
     #[cold]
     fn grow_or_rotate(&mut self) {
-        if self.out.len() >= FULL_BYTES {
+        if self.out.len() >= sizes::REPLY_BUFFER_BYTES.get() {
             self.rotate_out();
-        } else if self.out.capacity() < FULL_BYTES {
-            self.out.reserve(FULL_BYTES + RETAINED_BYTES_MAX - self.out.len());
+        } else if self.out.capacity() < sizes::REPLY_BUFFER_BYTES.get() {
+            self.out.reserve(sizes::REPLY_BUFFER_BYTES.get() + RETAINED_BYTES_MAX - self.out.len());
         }
     }
 

@@ -9,6 +9,7 @@
 //! On a held core a command is applied at once. It is no transaction: it runs as it would after a
 //! message, and is sent as one if it would have to wait there.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{Args, ReplyReferences, pieces};
 use eagle_shard::{
     call::DbId,
@@ -36,7 +37,7 @@ use crate::{
     origin::{CoreId, TurnTime},
     scheduling::{
         load::BUSY_LOAD,
-        path::{self, DIRECT_BYTES_MAX, PreferredPath, WorkKind},
+        path::{self, PreferredPath, WorkKind},
     },
     shared::holds::CoreSet,
 };
@@ -111,7 +112,7 @@ fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to
     applies(home, context.meta.role)
         && !session.options.source.is_replayed()
         && !session.replies.has_pending_effects()
-        && context.args.bytes_len() <= DIRECT_BYTES_MAX
+        && context.args.bytes_len() <= sizes::DIRECT_BYTES_MAX.get()
         && ExecutionPath::Hold.is_possible(home, session)
         && try_hold(home, to, context.now)
         && direct::prepare_core(home, to, context.now) == CoreReadiness::Ready
@@ -206,7 +207,7 @@ fn execute(
         Err(NoReply::Stalled | NoReply::NeedsOffload) => core.engine.shard.cancel_offload(),
     }
     collect_stream(home, to);
-    if reply.capacity() <= DIRECT_BYTES_MAX {
+    if reply.capacity() <= sizes::DIRECT_BYTES_MAX.get() {
         home.reply_scratch = reply;
     }
     matches!(executed, Ok(_) | Err(NoReply::Truncated))

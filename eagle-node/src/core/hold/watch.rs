@@ -1,5 +1,6 @@
 //! `WATCH` on held cores, where it needs no messages. `home` is the client's core.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::Args;
 
 use super::{
@@ -15,7 +16,6 @@ use crate::{
         transaction::plan::TransactionPlan,
     },
     origin::TurnTime,
-    scheduling::path::DIRECT_ITEMS_MAX,
 };
 
 /// Tries to watch keys as a direct transaction, which also ends here.
@@ -34,7 +34,8 @@ pub(crate) fn add(
     if steering::observe_transaction(home, session, &plan, now) {
         return HoldOutcome::Waits;
     }
-    if keys.len() > DIRECT_ITEMS_MAX || !ExecutionPath::Hold.is_possible(home, session) {
+    if keys.len() > sizes::DIRECT_ITEMS_MAX.get() || !ExecutionPath::Hold.is_possible(home, session)
+    {
         return HoldOutcome::UsesLocks;
     }
     let path = choose_path(home, session, &plan);

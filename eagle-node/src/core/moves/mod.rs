@@ -328,6 +328,7 @@ pub(super) fn adopt_arrivals(core: &mut Core) {
 
 #[cold]
 fn adopt(core: &mut Core, arrival: Arrival) {
+    eagle_pmem::reached!("connection_moved");
     let Arrival { session, socket, subscriptions, script_counts, .. } = arrival;
     let mut session: Box<Session> = Box::new(session.with_script(None));
     for (kind, name) in &subscriptions {

@@ -24,6 +24,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{ArgRange, Args, OwnedArgs, ReplyPiece};
 use eagle_shard::memory::reservation::MemoryReservation;
 
@@ -51,10 +52,6 @@ use crate::{
     origin::{CoreId, NO_CLIENT, TurnTime},
     shared::holds::sliced_writes::SlicedWriteGuard,
 };
-
-/// Arguments of at least this size are not copied: the command takes over its session's input
-/// buffer.
-const ZERO_COPY_BYTES_MIN: usize = 1 << 20;
 
 /// The bytes freed per turn, which takes about 100 us.
 const FREE_BYTES_PER_TURN: usize = 2 << 20;
@@ -269,6 +266,7 @@ impl Core {
         {
             return None;
         }
+        eagle_pmem::reached!("offload_postponed");
         // It may have just left the queue, and still be its first.
         locks.wake_all();
         self.engine.shard.cancel_offload();
@@ -281,7 +279,7 @@ impl Core {
         let (conn, kind) = (session.conn, RequestKind::for_command(context));
         let id = RequestId::Reply { conn, request: session.reserve_reply_slot(context.meta.spec) };
         let request = PeerRequest::new(id, conn, kind, context);
-        let is_zero_copy = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
+        let is_zero_copy = context.args.bytes_len() >= sizes::ZERO_COPY_BYTES_MIN.get();
         let args = if is_zero_copy { OwnedArgs::default() } else { context.args.into() };
         let fan_out = self.offload_request(self.id, request, context, args);
         if is_zero_copy {

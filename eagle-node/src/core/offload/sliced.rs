@@ -71,6 +71,7 @@ impl SlicedWork {
 
     /// The part that runs on a thread.
     pub(super) fn run_detached(&mut self) {
+        eagle_pmem::reached!("offloaded_command_runs");
         let request = &self.command.request;
         let effect = self.effect.as_mut().filter(|_| !is_propagated_whole(request));
         let reads = effect.is_some() && reads_result(request.spec, request.args.as_args());
@@ -197,6 +198,7 @@ impl Core {
     }
 
     fn commit_removal(&mut self, client: ClientId, request: &OffloadedRequest) {
+        eagle_pmem::reached!("sliced_removal_commits");
         let engine = &mut self.engine;
         if engine.gate.has_failed() {
             // The next start drops the slices so far.

@@ -5,7 +5,7 @@ use std::{
     ops::{Index, IndexMut, Range},
 };
 
-use eagle_pmem::LogPosition;
+use eagle_pmem::{LogPosition, test_hooks::sizes};
 use eagle_resp::{ReplyPiece, pieces};
 use eagle_shard::{
     memory::reservation::{MemoryCounter, MemoryReservation},
@@ -23,12 +23,9 @@ use crate::{
     origin::{ConnId, CoreId},
 };
 
-/// Ordinary commands send no more requests to a core once this many bytes are in flight. A single
-/// larger command is still sent.
-pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// The same for the arguments of requests that each have more than [`MANY_ARGS`], and only for
-/// further such requests. A shard serves them in order, at up to 2 us for each argument, so other
-/// requests wait for some milliseconds at most.
+/// Like [`sizes::IN_FLIGHT_BYTES_MAX`], for the arguments of requests that each have more than
+/// [`MANY_ARGS`], and only for further such requests. A shard serves them in order, at up to 2 us
+/// for each argument, so other requests wait for some milliseconds at most.
 const IN_FLIGHT_ARGS_MAX: usize = 4096;
 pub(crate) const MANY_ARGS: usize = 64;
 /// An expensive command counts as at least so many arguments.
@@ -146,7 +143,7 @@ impl PeerLink {
 
     /// Whether an ordinary command may send another request.
     pub(crate) fn has_credit(&self, credit: u32) -> bool {
-        self.outstanding < credit && self.outstanding_bytes < IN_FLIGHT_BYTES_MAX
+        self.outstanding < credit && self.outstanding_bytes < sizes::IN_FLIGHT_BYTES_MAX.get()
     }
 
     /// The same for a request with more than [`MANY_ARGS`].

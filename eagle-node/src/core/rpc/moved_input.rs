@@ -3,6 +3,8 @@
 //! That buffer is borrowed while its requests run. So the request takes its place in the outbox at
 //! once, and the buffer follows when the run has ended. No message of this core leaves in between.
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::link::{MANY_ARGS, weighted_args};
 use crate::{
     core::{Core, rpc::outbox::MovedInput},
@@ -10,15 +12,13 @@ use crate::{
     origin::{ConnId, CoreId},
 };
 
-/// A shorter request is copied, which spares its session a new buffer.
-const MOVED_BYTES_MIN: usize = 32 << 10;
-
 impl MovedInput {
     /// Offers a buffer with this capacity, if it may have a long request.
     #[inline]
     pub(crate) fn offer(bytes: &[u8], capacity: usize) -> Option<Self> {
         let end = bytes.as_ptr_range().end.addr();
-        (bytes.len() >= MOVED_BYTES_MIN).then_some(Self::Offered { end, capacity })
+        (bytes.len() >= sizes::MOVED_REQUEST_BYTES_MIN.get())
+            .then_some(Self::Offered { end, capacity })
     }
 }
 

@@ -13,6 +13,7 @@
 
 use std::sync::LazyLock;
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{ArgRange, Args};
 use eagle_shard::spec::CommandSpec;
 
@@ -23,7 +24,7 @@ use crate::{
         event::CoreActions,
         order,
         rpc::{
-            link::{IN_FLIGHT_BYTES_MAX, MANY_ARGS, weighted_args},
+            link::{MANY_ARGS, weighted_args},
             message::{PeerMessage, PeerResponse, RequestOutcome},
         },
     },
@@ -80,7 +81,8 @@ impl Core {
         }
         let link = &mut self.peers.links[to.index()];
         // Unlock requests have no response, so the size of the outbox bounds them.
-        let has_capacity = to == self.id || link.outbox.request_bytes() < IN_FLIGHT_BYTES_MAX;
+        let has_capacity =
+            to == self.id || link.outbox.request_bytes() < sizes::IN_FLIGHT_BYTES_MAX.get();
         let is_allowed = has_capacity
             && link.has_credit(self.peers.credit)
             && (args <= MANY_ARGS || link.has_credit_for_args());
@@ -272,7 +274,7 @@ mod tests {
     use super::*;
     use crate::{
         config::Config,
-        core::{CoreConfig, PENDING_INPUT_MAX, event::CoreEvent},
+        core::{CoreConfig, event::CoreEvent},
         origin::PeerAddr,
         shared::SharedState,
     };
@@ -318,7 +320,8 @@ mod tests {
                 session.activity.commands
             );
             assert!(
-                session.query_bytes() > PENDING_INPUT_MAX && actions.pause_reading == [writer],
+                session.query_bytes() > sizes::PENDING_INPUT_MAX.get()
+                    && actions.pause_reading == [writer],
                 "reading is paused"
             );
             let in_flight: u32 = core.peers.links.iter().map(|link| link.outstanding).sum();

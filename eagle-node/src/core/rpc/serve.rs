@@ -8,6 +8,7 @@
 //! other cores or a background job. An *offloaded* command runs on a thread pool, and a *stalled*
 //! one waits for memory or log space. A *busy* script has exceeded `busy-reply-threshold`.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{Args, Reply, ReplyReferences, pieces};
 use eagle_shard::{
     call::{Call, RunningCommand},
@@ -21,7 +22,6 @@ use crate::{
         Core,
         blocked::table::WakeOn,
         call::{self, NodeHandler},
-        connection::fairness::QUOTA_REPLY_BYTES,
         locks::refusal_response,
         metrics::errors::ReplyOrigin,
         moves, order,
@@ -60,7 +60,7 @@ impl PeerLinks {
     /// Whether the large responses of this turn should be sent before more are produced.
     #[inline]
     fn is_response_quota_exhausted(&self) -> bool {
-        self.large_bytes_in_turn >= QUOTA_REPLY_BYTES
+        self.large_bytes_in_turn >= sizes::QUOTA_REPLY_BYTES.get()
     }
 
     /// Responds to a request of `request_bytes` bytes.

@@ -19,6 +19,7 @@
 //! The drop is a *fan-out*, a command that awaits a *report* from each core, and `index` identifies
 //! it. The search index is given by `name`. `NO_CLIENT` stands for the node itself.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::Args;
 
 use crate::{
@@ -35,8 +36,6 @@ use crate::{
     table,
 };
 
-/// The documents that a core deletes per slice.
-const SLICE_DOCUMENTS: usize = 100;
 /// The operation of a request that asks a core when it last used the index.
 const QUERY_LAST_USE: &[u8] = b"USED";
 /// The operation of a request that asks a core to delete a slice of documents.
@@ -107,7 +106,7 @@ impl Core {
         }
         let has_more = self.can_drop_index()
             && self.is_same_index(call.args)
-            && self.drop_documents(name, SLICE_DOCUMENTS, true, call.now);
+            && self.drop_documents(name, sizes::DROP_INDEX_SLICE_DOCUMENTS.get(), true, call.now);
         Some(ReportPayload::Counts(vec![u64::from(has_more)]))
     }
 

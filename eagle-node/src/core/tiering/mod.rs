@@ -100,6 +100,7 @@ pub(crate) fn is_active(core: &Core) -> bool {
 /// that needs fewer records would otherwise overtake them.
 pub(crate) fn lock_ready_key(core: &mut Core, key: &[u8]) {
     debug_assert!(core.ongoing.disk_waits.has_retries, "only a retry releases the lock");
+    eagle_pmem::reached!("ready_key_awaits_fetch");
     let hash = core.hash_key(key).hashed.hash.raw();
     core.engine.locks.lock((core.id, NO_CLIENT), true, &[hash]);
     core.ongoing.disk_waits.ready_key_locks.push(hash);

@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 use super::plan::{self, RequestReadiness};
 use crate::{
-    core::{Core, connection::Session, dispatch::context::DispatchFlow},
+    core::{Core, cluster::slot_migration, connection::Session, dispatch::context::DispatchFlow},
     engine::{
         admission::READ_ONLY_REPLICA,
         request::{PeerRequest, RequestContext, RequestId, RequestKind},
@@ -188,6 +188,9 @@ pub(crate) fn park_request(
     if readiness == RequestReadiness::Ready {
         return false;
     }
+    eagle_pmem::reached!("request_awaits_fetch");
+    eagle_pmem::reached!("fetch_during_snapshot", core.shared.snapshots.in_progress().is_some());
+    eagle_pmem::reached!("fetch_during_freeze", slot_migration::has_frozen_slots(core));
     let parked = &mut core.ongoing.disk_waits.parked;
     parked.push(client, request, args).began_on_primary = core.config.replica.primary.is_empty();
     match readiness {
@@ -293,6 +296,7 @@ fn lock_if_starved(core: &mut Core, client: ClientId, now: TurnTime) {
     queue.rounds += 1;
     // Overlapping readers would starve a request for all keys, and the transactions behind it.
     if queue.rounds > UNLOCKED_ROUNDS_MAX && !core.engine.locks.has_waiters(std::iter::empty()) {
+        eagle_pmem::reached!("starved_fetch_locks_keys");
         let (context, locks) =
             (request.meta.with_args(args.as_args(), now), &mut core.engine.locks);
         let keys = context.key_hashes(core.hash_seed);

@@ -124,6 +124,7 @@ impl Core {
         let shards =
             args[0].as_chunks::<2>().0.iter().map(|bytes| u16::from_le_bytes(*bytes)).collect();
         let end = Some(self.engine.prepare(client, shards, request.meta.durability));
+        eagle_pmem::reached!("shard_prepared");
         self.respond_when_durable(from, request.request_id, args.bytes_len(), end, (vec![], false));
         // The pool may have failed since the last write of the transaction.
         if self.engine.has_storage_failed() {

@@ -19,6 +19,7 @@
 //! kind says whether an enclosing transaction holds the locks. *Credit* limits the requests in
 //! flight to another core.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{ArgRange, OwnedArgs};
 use eagle_shard::{
     dash::HashedKey,
@@ -43,7 +44,6 @@ use crate::{
     },
     engine::request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     origin::{ConnId, CoreId, TurnTime},
-    scheduling::path::DIRECT_ITEMS_MAX,
 };
 
 /// A batch of commands that lock their keys together.
@@ -128,7 +128,8 @@ impl Core {
             }
         };
         let parts: Vec<ShardPart> = split.cores.iter().enumerate().map(part).collect();
-        self.hold.buffers = (context.args.len() <= 2 * DIRECT_ITEMS_MAX).then_some(buffers);
+        self.hold.buffers =
+            (context.args.len() <= 2 * sizes::DIRECT_ITEMS_MAX.get()).then_some(buffers);
         self.ongoing.fan_outs[fan_out as usize].args = args;
         if session.keys_are_locked() {
             parts.iter().for_each(|part| {

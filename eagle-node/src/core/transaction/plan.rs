@@ -6,6 +6,7 @@
 
 pub(crate) mod builder;
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::Args;
 use eagle_shard::{
     command::DEL,
@@ -23,7 +24,6 @@ use crate::{
     },
     engine::request::RequestContext,
     origin::CoreId,
-    scheduling::path::DIRECT_BYTES_MAX,
     shared::holds::CoreSet,
     table,
 };
@@ -128,7 +128,8 @@ impl TransactionPlan {
             // A script that restarts with other locks would commit a batch shard by shard.
             plan.needs.set(TransactionNeeds::OWN_COMMIT, !is_simple && scope != KeyScope::All);
             // The locks on all keys would stop the other cores for longer.
-            let is_large = scope != KeyScope::All && args.bytes_len() > DIRECT_BYTES_MAX;
+            let is_large =
+                scope != KeyScope::All && args.bytes_len() > sizes::DIRECT_BYTES_MAX.get();
             plan.needs.set(TransactionNeeds::SEVERAL_TURNS, is_large);
             if writes {
                 plan.write_size_on_each = WriteSize::for_script(args);

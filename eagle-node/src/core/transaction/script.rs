@@ -662,6 +662,7 @@ impl Core {
             if session.script.as_ref().is_some_and(|script| script.needs_restart) {
                 self.restart_script(&mut session, now);
             } else if session.script.is_some() {
+                eagle_pmem::reached!("script_resumed");
                 if self.engine.draining {
                     session.stop_script_without_writes("ERR the server is shutting down");
                 }
@@ -675,6 +676,7 @@ impl Core {
     /// Restarts a script with all keys locked. It needs undeclared keys, and has changed nothing.
     fn restart_script(&mut self, session: &mut Session, now: TurnTime) {
         let Some(mut script) = session.script.take() else { return };
+        eagle_pmem::reached!("script_restarted");
         script.engine.stop("ERR the script begins again");
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
         self.ongoing.scripts.release_engine(script.engine);

@@ -22,6 +22,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::Reply;
 use eagle_shard::SnapshotCut;
 
@@ -44,9 +45,6 @@ use crate::{
     shared::snapshots::SnapshotState,
     table,
 };
-
-/// The minimum size of a chunk of the shard's key index, except for the last.
-const INDEX_BYTES_MIN: usize = 256 << 10;
 
 /// A piece of a core's snapshot, for the thread that writes the file.
 #[derive(Debug)]
@@ -229,7 +227,8 @@ impl Core {
         if let Some(cut) = self.engine.shard.take_snapshot_cut() {
             send_piece(SnapshotPiece::Cut(cut, self.shared.libraries.load().clone()));
         }
-        if let Some((bytes, is_last_chunk)) = self.engine.shard.take_snapshot_bytes(INDEX_BYTES_MIN)
+        if let Some((bytes, is_last_chunk)) =
+            self.engine.shard.take_snapshot_bytes(sizes::SNAPSHOT_INDEX_BYTES_MIN.get())
         {
             send_piece(SnapshotPiece::Index(bytes, is_last_chunk));
         }

@@ -56,8 +56,10 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     };
     // A crash may leave the old or the new file under each name.
     record(Some(temp));
+    eagle_pmem::reached!("snapshot_written");
     rename_and_rotate(temp, &newest, config.snapshot_keep)
         .inspect_err(|_| placed_snapshot::forget_snapshot())?;
+    eagle_pmem::reached!("snapshot_renamed");
     // The snapshot is safe, so a read-only `dir` must not fail it, or prevent a shutdown.
     if (is_alias_known || !may_share_dir(config))
         && !aof::is_in_use(config)

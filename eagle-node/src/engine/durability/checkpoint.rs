@@ -19,7 +19,7 @@
 //! file, and retries later. The previous checkpoint stays valid. A core is `draining` while the
 //! node shuts down. The `gate` knows how far the log is synced.
 
-use eagle_pmem::LogPosition;
+use eagle_pmem::{LogPosition, test_hooks::sizes};
 
 use crate::{
     engine::{
@@ -33,8 +33,6 @@ use crate::{
     origin::TurnTime,
 };
 
-/// The minimum size of a write, except for the last.
-const WRITE_BYTES_MIN: usize = 256 << 10;
 /// The delay before a retry after a failure, in microseconds.
 const RETRY_US: u64 = 10_000_000;
 
@@ -183,6 +181,7 @@ impl ShardEngine {
         };
         match progress {
             None => {
+                eagle_pmem::reached!("checkpoint_dropped");
                 if state.has_indexes {
                     shard.end_index_save(false);
                     self.index_saver.end_us = now.mono_us;
@@ -191,7 +190,10 @@ impl ShardEngine {
                 }
                 state.submit(CheckpointOp::Drop, actions);
             }
-            Some((waiting, end)) if waiting >= WRITE_BYTES_MIN || end.is_some() && waiting > 0 => {
+            Some((waiting, end))
+                if waiting >= sizes::CHECKPOINT_WRITE_BYTES_MIN.get()
+                    || end.is_some() && waiting > 0 =>
+            {
                 let bytes = match state.has_indexes {
                     true => shard.take_index_save_bytes(),
                     false => shard.take_checkpoint_bytes(),
@@ -205,6 +207,7 @@ impl ShardEngine {
             Some((_, Some(cut)))
                 if self.gate.synced_to() >= cut && shard.is_safe_from_rollback(cut) =>
             {
+                eagle_pmem::reached!("checkpoint_written");
                 state.last_cut = if state.has_indexes { state.last_cut } else { Some(cut) };
                 state.submit(CheckpointOp::Finish, actions);
             }
@@ -228,6 +231,7 @@ impl ShardEngine {
         match result.map(|()| state.bytes).map_err(std::io::Error::from_raw_os_error) {
             result if state.has_indexes => self.on_index_save_done(now, result),
             Ok(bytes) => {
+                eagle_pmem::reached!("checkpoint_installed");
                 let ms = now.mono_us.saturating_sub(state.start_us) / 1000;
                 tracing::debug!(
                     "Shard {} wrote a checkpoint of {bytes} bytes in {ms} ms",

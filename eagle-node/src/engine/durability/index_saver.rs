@@ -13,6 +13,8 @@
 
 use std::{io, mem::replace};
 
+use eagle_pmem::test_hooks::sizes;
+
 use crate::{
     engine::{
         ShardEngine,
@@ -21,8 +23,6 @@ use crate::{
     origin::TurnTime,
 };
 
-/// Fewer documents are indexed again in milliseconds, and are saved only at shutdown or on request.
-const DOCUMENTS_MIN: u64 = 500;
 /// The bytes that a save may write for each that has changed.
 const BYTES_PER_CHANGED_BYTE: u64 = 4;
 /// The interval at which the indexes are examined, in microseconds.
@@ -98,7 +98,7 @@ impl ShardEngine {
             .max(position.saturating_sub(state.start_position));
         state.is_in_burst &= !is_idle || unsaved.work_us > 0;
         let is_due = self.config.checkpoint_bytes > 0
-            && unsaved.documents >= DOCUMENTS_MIN
+            && unsaved.documents >= sizes::SAVED_DOCUMENTS_MIN.get() as u64
             && unsaved.work_us > 0
             && (unsaved.bytes <= allowed_bytes || is_idle && state.is_in_burst || state.has_failed)
             && now >= state.end_us + if state.has_failed { RETRY_US } else { pause };
@@ -115,6 +115,7 @@ impl ShardEngine {
         let had_failed = replace(&mut state.has_failed, result.is_err());
         match result {
             Ok(bytes) => {
+                eagle_pmem::reached!("indexes_saved");
                 state.end_us = now.mono_us;
                 let ms = (state.end_us - state.start_us) / 1000;
                 tracing::info!("Shard {core} saved its search indexes: {bytes} bytes in {ms} ms");

@@ -13,7 +13,7 @@
 
 use std::sync::atomic::Ordering;
 
-use eagle_pmem::TransactionMark;
+use eagle_pmem::{RecoveryVerdict, TransactionMark};
 use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
 
 use crate::{
@@ -119,6 +119,8 @@ impl ShardEngine {
         let is_ready = self.shard.load_progress().is_none() && !self.shard.awaits_delete_reserve();
         if self.recovery == RecoveryPhase::Committing && is_ready {
             self.recovery = RecoveryPhase::Open;
+            eagle_pmem::reached!("shard_loaded");
+            eagle_pmem::reached!("checkpoint_loaded", self.shard.was_restored_from_checkpoint());
             let keys = (0..self.config.databases).map(|db| self.shard.len(DbId(db)) as u64).sum();
             self.log_recovery_summary(keys);
             self.publish_integrity();
@@ -177,7 +179,10 @@ impl ShardEngine {
         self.shared.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
         let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
         let verdicts = recovery::decide_transactions(stable_epoch, &marks);
-        self.shard.apply_verdict(&verdicts[self.id.index()]);
+        let verdict = &verdicts[self.id.index()];
+        self.shard.apply_verdict(verdict);
+        eagle_pmem::reached!("transactions_resolved");
+        eagle_pmem::reached!("transaction_rolled_back", *verdict != RecoveryVerdict::default());
         true
     }
 }

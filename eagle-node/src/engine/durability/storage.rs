@@ -628,6 +628,7 @@ impl ShardEngine {
             Err(_) if self.shard.on_growth_failed() => return,
             Err(code) => os_error(code).to_string(),
         };
+        eagle_pmem::reached!("pool_growth_failed");
         if storage.stats.growths_failed == 0 {
             tracing::warn!(
                 "The pool of shard {} cannot grow: {reason}. Writes that need space are refused. \

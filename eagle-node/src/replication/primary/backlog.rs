@@ -15,10 +15,9 @@
 
 use std::{collections::VecDeque, io};
 
-use super::spill::BacklogSpill;
+use eagle_pmem::test_hooks::sizes;
 
-/// The size of a block.
-pub(super) const BLOCK_BYTES: usize = 64 << 10;
+use super::spill::BacklogSpill;
 
 /// The tail of the replication stream.
 #[derive(Debug, Default)]
@@ -64,11 +63,16 @@ impl Backlog {
     pub fn append(&mut self, mut bytes: &[u8]) {
         self.end += bytes.len() as u64;
         while !bytes.is_empty() {
-            if self.blocks.back().is_none_or(|block| block.len() == BLOCK_BYTES) {
-                self.blocks.push_back(Vec::with_capacity(BLOCK_BYTES));
+            if self
+                .blocks
+                .back()
+                .is_none_or(|block| block.len() == sizes::BACKLOG_BLOCK_BYTES.get())
+            {
+                self.blocks.push_back(Vec::with_capacity(sizes::BACKLOG_BLOCK_BYTES.get()));
             }
             let Some(block) = self.blocks.back_mut() else { return };
-            let (head, tail) = bytes.split_at(bytes.len().min(BLOCK_BYTES - block.len()));
+            let (head, tail) =
+                bytes.split_at(bytes.len().min(sizes::BACKLOG_BLOCK_BYTES.get() - block.len()));
             block.extend_from_slice(head);
             bytes = tail;
         }
@@ -80,8 +84,8 @@ impl Backlog {
         let Some(at) = offset.checked_sub(self.start) else { return &[] };
         let at = usize::try_from(at).unwrap_or(usize::MAX);
         self.blocks
-            .get(at / BLOCK_BYTES)
-            .and_then(|block| block.get(at % BLOCK_BYTES..))
+            .get(at / sizes::BACKLOG_BLOCK_BYTES.get())
+            .and_then(|block| block.get(at % sizes::BACKLOG_BLOCK_BYTES.get()..))
             .unwrap_or_default()
     }
 

@@ -459,6 +459,7 @@ impl InSyncSet {
         if let Some(progress) = self.replicas.get_mut(&node) {
             let mut delay_ms = 0;
             if let Some(reason) = progress.timeout_reason(now_ms) {
+                eagle_pmem::reached!("in_sync_replica_timed_out");
                 tracing::warn!("Replica {node} is removed from the in-sync set: {reason}");
                 delay_ms = progress.next_hold_down_ms(now_ms);
             }

@@ -20,6 +20,7 @@ use std::{
     time::Instant,
 };
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_shard::rdb::{ListpackForm, RdbTarget};
 use socket2::SockRef;
 
@@ -35,11 +36,6 @@ use crate::{
     replication::rewind::PAYLOAD_PREFIX,
     shared::replication::replicas::SyncFormats,
 };
-
-/// Bytes read from an RDB file at once.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Bytes sent to one replica before the others are served.
-const SEND_QUOTA_BYTES: usize = 4 << 20;
 
 /// An RDB snapshot for a full sync.
 #[derive(Clone, Debug)]
@@ -70,7 +66,9 @@ struct SyncRdbFile {
 
 impl Drop for SyncRdbFile {
     fn drop(&mut self) {
-        if let Some(file) = self.file.take().filter(|_| self.len > SEND_QUOTA_BYTES as u64) {
+        if let Some(file) =
+            self.file.take().filter(|_| self.len > sizes::REPLICA_SEND_QUOTA_BYTES.get() as u64)
+        {
             // If no thread can be spawned, the file is closed here.
             let _ = spawn_named("closing", move || drop(file));
         }
@@ -299,7 +297,7 @@ impl ReplicaLink {
         buffer: &mut Vec<u8>,
         now: Instant,
     ) -> io::Result<()> {
-        let mut left = SEND_QUOTA_BYTES;
+        let mut left = sizes::REPLICA_SEND_QUOTA_BYTES.get();
         self.is_socket_full = false;
         while left > 0 {
             let sent = match &mut self.state {
@@ -316,10 +314,8 @@ impl ReplicaLink {
                     continue;
                 }
                 ReplicaState::SendRdb(rdb, at) => {
-                    buffer.resize(
-                        CHUNK_BYTES.min(usize::try_from(rdb.len - *at).unwrap_or(CHUNK_BYTES)),
-                        0,
-                    );
+                    let len = (rdb.len - *at).min(sizes::STREAM_CHUNK_BYTES.get() as u64);
+                    buffer.resize(len as usize, 0);
                     rdb.file().read_exact_at(buffer, *at)?;
                     let sent = send(&self.socket, buffer)?;
                     *at += sent as u64;

@@ -484,6 +484,7 @@ impl ReplicationSource {
                 || link.resumes_after_restart() && self.backlog.can_resume_at(offset)
         };
         if let Some(offset) = offset.filter(|at| self.is_active && !is_stuck && is_kept(*at)) {
+            eagle_pmem::reached!("partial_resync");
             tracing::info!("Replica {name} resumes from the backlog");
             stats.partial_resyncs.fetch_add(1, Ordering::Relaxed);
             let name = if link.sync_request.handshake.supports_psync2 { &*repl_id.id } else { "" };

@@ -24,6 +24,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{ReplicaLink, ReplicaState, ReplicationSource, spill::BacklogSpill};
 use crate::{
     config::Config, os::allocator, shared::replication::replicas::SyncFormats, topology::NodeId,
@@ -33,9 +35,6 @@ use crate::{
 const DEFAULT_BACKLOG_BYTES: u64 = 1 << 20;
 /// The most bytes that stay in memory because they were sent and are not acknowledged.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 16 << 20;
-/// During a full sync, this much of the stream stays in memory: half of the default soft limit. A
-/// replica that lags by no more has caught up.
-const FULL_SYNC_BYTES_MAX: u64 = 32 << 20;
 /// How far a member that is out of sync may lag, whatever its output buffer limit.
 const EXTENDED_BACKLOG_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
@@ -45,8 +44,6 @@ const MEMORY_DIVISOR: u64 = 10;
 const FORMER_PRIMARY_BYTES_MAX: u64 = 1 << 30;
 /// Heaps are trimmed for no less memory than this.
 const RELEASED_BYTES_MIN: u64 = 1 << 20;
-/// The backlog is trimmed whenever it has grown by this much, besides periodically.
-const TRIM_BYTES: u64 = 1 << 20;
 /// After a spill has failed, connected replicas get none for this long.
 const SPILL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a replica may be away.
@@ -92,7 +89,8 @@ impl ReplicaLink {
 
     /// Ends its full sync if it has applied the stream up to nearly this offset.
     pub(super) fn check_caught_up(&mut self, end: u64) {
-        self.is_catching_up &= !self.has_acked(end.saturating_sub(FULL_SYNC_BYTES_MAX), false);
+        self.is_catching_up &=
+            !self.has_acked(end.saturating_sub(sizes::FULL_SYNC_BYTES_MAX.get() as u64), false);
     }
 }
 
@@ -118,7 +116,9 @@ impl ReplicationSource {
         }
         let bytes = backlog.memory_bytes() + backlog.queued_bytes();
         // A large `repl-backlog-size` is the limit itself, and the backlog is a little larger.
-        bytes.saturating_sub(config.replica.backlog_bytes.min(FULL_SYNC_BYTES_MAX))
+        bytes.saturating_sub(
+            config.replica.backlog_bytes.min(sizes::FULL_SYNC_BYTES_MAX.get() as u64),
+        )
     }
 
     /// The other members of this node's group that are out of sync.
@@ -142,7 +142,7 @@ impl ReplicationSource {
     }
 
     pub(super) fn is_trim_due(&self) -> bool {
-        self.backlog.end().abs_diff(self.trimmed.end) >= TRIM_BYTES
+        self.backlog.end().abs_diff(self.trimmed.end) >= sizes::BACKLOG_TRIM_BYTES.get() as u64
     }
 
     /// Trims a backlog that grows quickly, and publishes what waits for the disk.
@@ -170,7 +170,7 @@ impl ReplicationSource {
         let for_backup = self.retain_for_backup(config);
         let mut buffer_max = self.shared.physical_budget(config).buffer_bytes_max();
         if self.links.iter().any(ReplicaLink::is_in_full_sync) {
-            buffer_max = buffer_max.min(FULL_SYNC_BYTES_MAX);
+            buffer_max = buffer_max.min(sizes::FULL_SYNC_BYTES_MAX.get() as u64);
         }
         let current = || self.links.iter().filter(|link| !link.reads_spill);
         let unacknowledged_max = self.extended_limit_bytes(config).min(UNACKNOWLEDGED_BYTES_MAX);

@@ -21,7 +21,8 @@ use std::{
     },
 };
 
-use super::backlog::BLOCK_BYTES;
+use eagle_pmem::test_hooks::sizes;
+
 use crate::{os::temp_file, os::threads::spawn_named};
 
 /// The maximum size of the file. It also takes at most this fraction of the free disk space.
@@ -29,8 +30,6 @@ const FILE_BYTES_MAX: u64 = 8 << 30;
 const FREE_SPACE_DIVISOR: u64 = 10;
 /// The most bytes that wait in memory for a slow disk.
 const QUEUED_BYTES_MAX: u64 = 256 << 20;
-/// Bytes read at once.
-const READ_BYTES: u64 = 256 << 10;
 
 #[derive(Debug, Default)]
 struct SpillFile {
@@ -93,7 +92,7 @@ impl BacklogSpill {
 
     /// Whether its file has no space for another block.
     pub(super) fn is_full(&self) -> bool {
-        let needed = self.end - self.start + BLOCK_BYTES as u64;
+        let needed = self.end - self.start + sizes::BACKLOG_BLOCK_BYTES.get() as u64;
         (1..needed).contains(&self.shared.bytes_max.load(Ordering::Relaxed))
     }
 
@@ -108,6 +107,7 @@ impl BacklogSpill {
 
     /// Appends the next bytes of the stream.
     pub(super) fn append(&mut self, block: Vec<u8>) {
+        eagle_pmem::reached!("backlog_spilled");
         self.end += block.len() as u64;
         // The thread runs until the sender is dropped.
         let _ = self.blocks.send(block);
@@ -115,7 +115,9 @@ impl BacklogSpill {
 
     /// Reads bytes from an offset within it. There are none while they wait to be written.
     pub(super) fn read(&self, offset: u64, into: &mut Vec<u8>) -> io::Result<()> {
-        into.resize(self.written_offset().saturating_sub(offset).min(READ_BYTES) as usize, 0);
+        eagle_pmem::reached!("spill_read");
+        let len_max = sizes::STREAM_CHUNK_BYTES.get() as u64;
+        into.resize(self.written_offset().saturating_sub(offset).min(len_max) as usize, 0);
         self.shared.file.get().map_or(Ok(()), |file| file.read_exact_at(into, offset - self.start))
     }
 }

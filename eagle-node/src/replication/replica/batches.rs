@@ -18,6 +18,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{encode_into, number};
 use eagle_shard::{
     persistence::replica_mark::SET_REPLICA_MARK,
@@ -42,18 +43,10 @@ use crate::{
     table,
 };
 
-/// The size at which a batch takes no more commands. Readers of its keys wait while it runs.
-const BATCH_BYTES: usize = 64 << 10;
-/// The same if each batch waits for a sync.
-const SYNCED_BATCH_BYTES: usize = 512 << 10;
-/// The same for each shard, and at most, if the shards apply the batch in parallel. It only gets
-/// that large while the replica lags.
-const PARALLEL_BYTES_PER_SHARD: usize = 64 << 10;
+/// The maximum size of a batch that the shards apply in parallel.
 const PARALLEL_BATCH_BYTES: usize = 1536 << 10;
 /// There, a command on several keys waits for messages, and takes as long as this many others.
 const MULTI_KEY_COST: usize = 64;
-/// Fewer consecutive independent commands are not worth grouping by shard.
-const GROUPED_COMMANDS_MIN: usize = 64;
 /// Below its maximum size divided by this, a batch keeps growing until the one before it has been
 /// applied. One thread runs a small batch, in the time that many shards take for a large one.
 const PIPELINED_DIVISOR: usize = 4;
@@ -96,10 +89,10 @@ impl RequestBatch {
     /// Sorts each run of independent commands by shard, with those of the batch's core last. A
     /// batch that is small enough to hold all cores gets no parts.
     fn group_by_shard(&mut self, shards: u16) {
-        let is_large = self.bytes.len() > stream_batch::UNESTIMATED_BYTES_MAX;
+        let is_large = self.bytes.len() > sizes::UNESTIMATED_BYTES_MAX.get();
         let mut groups = vec![Vec::new(); if is_large { shards.into() } else { 0 }];
         for run in self.requests.split_mut(|(_, shard)| shard.is_none()) {
-            if !is_large || run.len() < GROUPED_COMMANDS_MIN {
+            if !is_large || run.len() < sizes::GROUPED_COMMANDS_MIN.get() {
                 run.iter_mut().for_each(|(_, shard)| *shard = None);
                 continue;
             }
@@ -440,11 +433,10 @@ impl StreamBatcher {
         let is_parallel = shards >= SPREAD_CORES_MIN
             && batch.traits.multi_key_count * MULTI_KEY_COST < batch.commands.len();
         match (self.mode.syncs_always, is_parallel) {
-            (true, _) => SYNCED_BATCH_BYTES,
-            (false, true) => {
-                (usize::from(shards) * PARALLEL_BYTES_PER_SHARD).min(PARALLEL_BATCH_BYTES)
-            }
-            (false, false) => BATCH_BYTES,
+            (true, _) => sizes::REPLICA_SYNCED_BATCH_BYTES.get(),
+            (false, true) => (usize::from(shards) * sizes::REPLICA_BATCH_BYTES_PER_SHARD.get())
+                .min(PARALLEL_BATCH_BYTES),
+            (false, false) => sizes::REPLICA_BATCH_BYTES.get(),
         }
     }
 

@@ -151,6 +151,7 @@ impl RoleSwitcher {
     }
 
     fn hand_over(&mut self, (host, port): &(String, u16)) {
+        eagle_pmem::reached!("failover_demotes");
         tracing::info!("FAILOVER: this server becomes a replica of {host} {port}");
         self.shared.primary_link.failover.transition(WaitingForSync, InProgress);
         if let Err(reason) = self.replicate_from(&format!("{host} {port}")) {

@@ -20,6 +20,8 @@ use std::{
     path::Path,
 };
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{
     error::LinkError, link::PrimaryLink, snapshot_check::check_snapshot, spool::StreamSpool,
 };
@@ -41,9 +43,6 @@ use crate::{
     replication::rewind::PAYLOAD_PREFIX,
     shared::replication::{data_set::DataSetRecord, key_list::decode_keys, primary_link::SyncKind},
 };
-
-/// Bytes that are read at once.
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// Receives and loads a full sync or a rewind. Returns the spool, a file that buffers the following
 /// commands, which start at `offset`.
@@ -92,6 +91,7 @@ fn replace_data(
         return Err(LinkError::ChangedDuringRewind);
     }
     link.discard_stream(&config)?;
+    eagle_pmem::reached!("full_sync_received");
     if has_persistence {
         // A start that finds this marker file treats the stored data as incomplete.
         let path = dir.join(SNAPSHOT_FILE).display().to_string();
@@ -99,11 +99,14 @@ fn replace_data(
     }
     let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
     shared.loading.begin_import(bytes, unix_ms());
+    eagle_pmem::reached!("full_sync_loading");
     let loaded = match load(link, &file, &text, kind) {
         // The old data is gone, and the file was verified.
         Err(error) if error.may_be_transient() => load(link, &file, &text, kind),
         loaded => loaded,
     };
+    eagle_pmem::reached!("full_sync_loaded");
+    eagle_pmem::reached!("rewind_loaded", kind == SyncKind::Rewind);
     if let Err(reason) = &loaded {
         // A partial snapshot must not pass as complete.
         tracing::error!(
@@ -235,7 +238,7 @@ fn receive_exactly(
     into: &mut impl Write,
     total: u64,
 ) -> Result<(), LinkError> {
-    let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
+    let (mut chunk, mut bytes) = (vec![0; sizes::STREAM_CHUNK_BYTES.get()], 0);
     while bytes < total {
         let limit = usize::try_from(total - bytes).unwrap_or(usize::MAX).min(chunk.len());
         let read = connection.read(&mut chunk[..limit])?;
@@ -256,7 +259,8 @@ fn receive_until(
     file: &mut File,
     end: &[u8],
 ) -> Result<u64, LinkError> {
-    let (mut chunk, mut bytes, mut last) = (vec![0; CHUNK_BYTES], 0, Vec::new());
+    let (mut chunk, mut bytes, mut last) =
+        (vec![0; sizes::STREAM_CHUNK_BYTES.get()], 0, Vec::new());
     loop {
         let read = connection.read(&mut chunk)?;
         if read == 0 {

@@ -19,6 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use socket2::Socket;
 
 use super::{
@@ -48,8 +49,6 @@ use crate::{
     },
 };
 
-/// Bytes of the stream that are read at once.
-const CHUNK_BYTES: usize = 256 << 10;
 /// The most of the stream that waits for the replication thread.
 const RELAYED_BYTES_MAX: usize = 4 << 20;
 /// The most that a batch may write while the disk is nearly full.
@@ -141,7 +140,7 @@ pub(super) fn run_link(
             loaded_kind: SyncKind::Full,
             down_reason: String::new(),
             logged_reason: String::new(),
-            chunk: vec![0; CHUNK_BYTES],
+            chunk: vec![0; sizes::STREAM_CHUNK_BYTES.get()],
             started: Instant::now(),
         };
         while !link.machine.is_finished() {

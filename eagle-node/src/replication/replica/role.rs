@@ -177,6 +177,7 @@ impl RoleSwitcher {
             return Ok(());
         }
         if primary.is_empty() {
+            eagle_pmem::reached!("replica_promoted");
             // Clients may wait for this.
             self.listeners.wake_all_cores();
             tracing::warn!("This server is now a primary, and accepts writes");

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::sizes;
 use socket2::Socket;
 
 use super::error::LinkError;
@@ -25,9 +26,6 @@ use eagle_resp::encode;
 
 /// How often an acknowledgement is sent to the primary.
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A spool up to this size is read without starting another one.
-const LAST_SPOOL_BYTES: u64 = 1 << 20;
 
 /// Reads the commands that were spooled during a full sync, and those that arrive meanwhile.
 pub(super) struct SpoolReader {
@@ -56,7 +54,8 @@ impl SpoolReader {
             let Some(spool) = self.next.take_if(|_| read == 0) else { return Ok(read) };
             let (file, bytes) = spool.finish()?;
             self.file = Some(file);
-            if bytes > LAST_SPOOL_BYTES {
+            if bytes > sizes::LAST_SPOOL_BYTES.get() as u64 {
+                eagle_pmem::reached!("spool_continued");
                 // The new spool acknowledges `applied`, and also reports its progress from there.
                 self.next = Some(StreamSpool::start(connection, shared, (applied, applied))?);
             }

@@ -285,6 +285,7 @@ impl Log {
             return FetchOutcome::Ready;
         }
         if let Some(offset) = scope.failed {
+            crate::reached!("fetch_failed");
             self.cold.cache.borrow_mut().forget(offset);
             return FetchOutcome::Failed;
         }

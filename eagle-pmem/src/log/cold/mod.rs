@@ -39,6 +39,7 @@ use crate::domain::PersistenceDomain;
 use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::offset::PoolOffset;
 use crate::record::Record;
+use crate::test_hooks::sizes;
 use blocking::BlockingReads;
 use cache::RecordCache;
 use fetch::FetchScope;
@@ -47,9 +48,6 @@ use start::ColdStart;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
-
-/// The size of the cache without tiering, where it only serves until the pool is loaded.
-const UNTIERED_CACHE_BYTES: u64 = 32 << 20;
 
 /// While pins exceed the fetch limit, an eviction gives up after so many blocks that are all
 /// pinned. It copies each of them.
@@ -532,7 +530,7 @@ impl Log {
     /// Bounds the cache of a log without tiering.
     fn trim_untiered_cache(&mut self) {
         while !self.cold.is_tiered
-            && self.cold.cache.get_mut().bytes() > UNTIERED_CACHE_BYTES
+            && self.cold.cache.get_mut().bytes() > sizes::UNTIERED_CACHE_BYTES.get() as u64
             && self.evict_block(u64::MAX)
         {}
     }

@@ -16,6 +16,7 @@ use crate::layout::PAGE_BYTES;
 use crate::log::Log;
 use crate::offset::PoolOffset;
 use crate::record::{Record, RecordError};
+use crate::test_hooks::sizes;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
@@ -44,8 +45,6 @@ pub(super) const BACKGROUND_CACHE_BYTES: u64 =
 /// Records that are at most this far apart share a read, up to the size below.
 const MERGED_GAP_BYTES: u64 = 2 << 10;
 const MERGED_READ_BYTES: u64 = 128 << 10;
-/// The limit on the first read of a record.
-const FIRST_READ_BYTES_MAX: u64 = 96 << 10;
 /// The failures that are kept until the owner takes them.
 const FAILURES_MAX: usize = 16;
 
@@ -236,7 +235,10 @@ impl Log {
 
     pub(super) fn first_read_range(&self, offset: PoolOffset) -> Range<u64> {
         let mean = self.mean_record_bytes(offset);
-        let (start, len) = (offset.byte_offset(), (mean + mean / 8 + 64).min(FIRST_READ_BYTES_MAX));
+        let (start, len) = (
+            offset.byte_offset(),
+            (mean + mean / 8 + 64).min(sizes::FIRST_READ_BYTES_MAX.get() as u64),
+        );
         start..(start + len).min(self.extents.records_end(self.extent_of(offset)))
     }
 

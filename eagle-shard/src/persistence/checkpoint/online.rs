@@ -24,7 +24,7 @@
 //! checkpoint only when the log is synced up to the cut ([`Shard::checkpoint_position`]); otherwise
 //! the index could point at records lost in a power failure.
 
-use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition, PoolOffset};
+use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition, PoolOffset, test_hooks::sizes};
 
 use super::{
     BLOCK_ACCESS_CLOCK, BLOCK_DEAD_RECORDS, BLOCK_LOG, BLOCK_SHARD, HAS_ORPHANS, u64s_to_bytes,
@@ -35,9 +35,8 @@ use crate::{
 
 /// Budget cost, in records, of writing a segment: a copy and checksum of 16 KiB, about 4 us.
 const RECORDS_PER_SEGMENT: usize = 16;
-/// Background work pauses while more than this many bytes wait to be taken. The heap retains
-/// those buffers, so the limit begins at the size of one write, and grows with the index.
-const BUFFERED_BYTES_MIN: usize = 256 << 10;
+/// Background work pauses while too many bytes wait to be taken. The heap retains those buffers, so
+/// the limit begins at the size of one write, and grows with the index up to this.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 const INDEX_BYTES_DIVISOR: usize = 16;
 /// The segments between two checks of that limit.
@@ -164,7 +163,10 @@ impl Shard {
         self.snapshot_job.as_ref().is_some_and(|job| has_more(job, BUFFERED_BYTES_MAX))
             || self.checkpoint_job.as_ref().is_some_and(|job| {
                 let limit = (self.index_bytes() + self.other_bytes()) / INDEX_BYTES_DIVISOR;
-                has_more(job, limit.clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX))
+                has_more(
+                    job,
+                    limit.clamp(sizes::CHECKPOINT_WRITE_BYTES_MIN.get(), BUFFERED_BYTES_MAX),
+                )
             })
     }
 

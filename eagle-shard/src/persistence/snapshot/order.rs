@@ -7,7 +7,7 @@
 
 use std::{cell::RefCell, ops::Range};
 
-use eagle_pmem::Log;
+use eagle_pmem::{Log, test_hooks::sizes};
 
 use crate::{
     call::DbId,
@@ -20,7 +20,6 @@ use crate::{
 /// The keys are sorted in at most about this many batches, each after a pass over the index. That
 /// takes a byte of memory for each key.
 const BATCHES_MAX: usize = 16;
-const BATCH_KEYS_MIN: usize = 1 << 18;
 
 /// The step in which a key is written.
 pub(super) fn step_of(log: &Log, db: DbId, entry: IndexEntry) -> u64 {
@@ -29,7 +28,7 @@ pub(super) fn step_of(log: &Log, db: DbId, entry: IndexEntry) -> u64 {
 
 /// Divides the extents into ranges with about a batch of keys each.
 pub(super) fn batch_ranges(log: &Log, key_index: &Dash) -> Vec<Range<u32>> {
-    let batch_keys = BATCH_KEYS_MIN.max(key_index.len() / BATCHES_MAX);
+    let batch_keys = sizes::SNAPSHOT_BATCH_KEYS_MIN.get().max(key_index.len() / BATCHES_MAX);
     let mut counts = Vec::new();
     for (_, entry) in key_index.iter() {
         let index = log.extent_index(offset_of(entry)) as usize;

@@ -3,6 +3,8 @@
 
 use std::io::Read;
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{
     super::{
         DecodeError, RdbValue, finish_payload,
@@ -10,7 +12,7 @@ use super::{
         kind,
         newer_types::NewerType,
     },
-    KeyContent, RdbError, RdbErrorKind, RdbParser, SMALL_VALUE_BYTES,
+    KeyContent, RdbError, RdbErrorKind, RdbParser,
     large::FileInput,
 };
 
@@ -33,7 +35,9 @@ impl<R: Read> RdbParser<R> {
                 return Err(input.into_error(RdbErrorKind::UnskippableValue(refused)));
             }
         };
-        if items.iter().map(|item| item.len() + 1).sum::<usize>() > SMALL_VALUE_BYTES {
+        if items.iter().map(|item| item.len() + 1).sum::<usize>()
+            > sizes::RDB_SMALL_VALUE_BYTES.get()
+        {
             self.pending_large_value = Some((key.to_vec(), kind));
             self.converted_items = Some(items);
             return Ok(KeyContent::Large);

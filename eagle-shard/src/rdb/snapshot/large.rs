@@ -2,6 +2,8 @@
 
 use std::io::Read;
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{
     super::{
         RdbDialect, kind, module,
@@ -10,7 +12,7 @@ use super::{
         read::RdbReader,
         stream::{self, StreamValue},
     },
-    RdbError, RdbErrorKind, RdbParser, SMALL_VALUE_BYTES, dragonfly, skip,
+    RdbError, RdbErrorKind, RdbParser, dragonfly, skip,
     source::RdbSource,
 };
 use crate::{
@@ -19,9 +21,8 @@ use crate::{
     value::stream::{IdText, StreamId},
 };
 
-/// Approximate limits on the arguments and bytes of one command.
+/// The approximate limit on the arguments of one command.
 const COMMAND_ARGS_MAX: usize = 512;
-const COMMAND_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a string per command, so that a core handles it in under a millisecond.
 pub const STRING_PIECE_BYTES: usize = 1 << 20;
 
@@ -42,7 +43,8 @@ impl<E> ElementBatcher<'_, '_, E> {
     fn push<const N: usize>(&mut self, items: [Vec<u8>; N]) -> Result<(), E> {
         self.bytes += items.iter().map(Vec::len).sum::<usize>();
         self.items.extend(items);
-        if self.items.len() >= COMMAND_ARGS_MAX || self.bytes >= COMMAND_BYTES_MAX {
+        if self.items.len() >= COMMAND_ARGS_MAX || self.bytes >= sizes::RDB_COMMAND_BYTES_MAX.get()
+        {
             self.send()
         } else {
             Ok(())
@@ -104,7 +106,7 @@ impl<R: Read> RdbParser<R> {
         match native::converter(kind) {
             Some(convert) => emit_converted(source, &key, convert, emit),
             None if kind != kind::MODULE => self.emit_classic(&key, kind, emit),
-            None if is_chunked(source.peek(SMALL_VALUE_BYTES)?) => {
+            None if is_chunked(source.peek(sizes::RDB_SMALL_VALUE_BYTES.get())?) => {
                 emit_converted(source, &key, convert_module, emit)
             }
             None => emit_buffered(source, &key, emit),
@@ -245,7 +247,7 @@ impl<R: Read> RdbInput for FileInput<'_, R> {
 
 /// Whether these bytes begin a large module value that its type loads in chunks.
 pub(super) fn is_chunked(ahead: &[u8]) -> bool {
-    let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
+    let ahead = &ahead[..ahead.len().min(sizes::RDB_SMALL_VALUE_BYTES.get())];
     let mut reader = RdbReader(ahead);
     let Some(id) = reader.number() else { return false };
     module::data_type(id).and_then(DataType::own_format).is_some_and(|format| {

@@ -21,6 +21,7 @@ pub mod parts;
 pub(super) mod skip;
 mod source;
 
+use eagle_pmem::test_hooks::sizes;
 pub(super) use large::CommandSink;
 
 use std::io::Read;
@@ -39,9 +40,7 @@ use super::{
 pub use crate::memory::access_time::AccessInfo;
 use crate::{call::UnixMs, user_data::UserData, value::DOCUMENT};
 
-/// Maximum size of a value that is returned as a payload.
-const SMALL_VALUE_BYTES: usize = 256 << 10;
-/// The same for a type that has no other way. A request has offsets of 32 bits.
+/// Maximum size of a payload, for a type that has no other way. A request has offsets of 32 bits.
 const PAYLOAD_BYTES_MAX: usize = 3 << 30;
 /// Servers number their types upwards from 0, and their opcodes downwards to here.
 const OPCODE_MIN: u8 = 200;
@@ -375,7 +374,7 @@ impl<R: Read> RdbParser<R> {
         .unwrap_or(type_label);
         let (value, is_oversized) = if kind == kind::MODULE
             && (self.keeps_modules_whole
-                || !large::is_chunked(self.source.peek(SMALL_VALUE_BYTES)?))
+                || !large::is_chunked(self.source.peek(sizes::RDB_SMALL_VALUE_BYTES.get())?))
         {
             self.module_value(&name)?
         } else {
@@ -407,7 +406,7 @@ impl<R: Read> RdbParser<R> {
         let value = RdbReader(self.source.peek_skipped(skip::module_value)?);
         let (len, is_oversized) = (value.0.len(), module::is_oversized(value));
         let as_chunks = || module::read_as_chunks(value, name, &mut |_| Some(()));
-        let content = match (len > SMALL_VALUE_BYTES && !self.keeps_modules_whole)
+        let content = match (len > sizes::RDB_SMALL_VALUE_BYTES.get() && !self.keeps_modules_whole)
             .then(as_chunks)
             .flatten()
         {
@@ -434,8 +433,8 @@ impl<R: Read> RdbParser<R> {
             dragonfly::SET => return self.dragonfly_set(name),
             _ => {}
         }
-        let ahead = self.source.peek(SMALL_VALUE_BYTES)?;
-        let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
+        let ahead = self.source.peek(sizes::RDB_SMALL_VALUE_BYTES.get())?;
+        let ahead = &ahead[..ahead.len().min(sizes::RDB_SMALL_VALUE_BYTES.get())];
         if let Some(len) = skip::empty_len(ahead, kind) {
             self.source.skip(len);
             return Ok(KeyContent::Empty);

@@ -5,6 +5,8 @@
 
 use std::io::Read;
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{
     super::{
         RdbDialect,
@@ -12,7 +14,7 @@ use super::{
         kind, module, native,
         read::{RdbLength, RdbReader},
     },
-    RdbError, RdbErrorKind, SMALL_VALUE_BYTES,
+    RdbError, RdbErrorKind,
     large::STRING_PIECE_BYTES,
     source::RdbSource,
 };
@@ -45,7 +47,7 @@ pub(super) fn key_len(bytes: &[u8], dialect: RdbDialect) -> Option<(usize, RdbRe
     };
     let name = reader;
     string(&mut reader)?;
-    let rest = &reader.0[..reader.0.len().min(SMALL_VALUE_BYTES)];
+    let rest = &reader.0[..reader.0.len().min(sizes::RDB_SMALL_VALUE_BYTES.get())];
     Some((bytes.len() - reader.0.len() + value_len(rest, kind)?, name))
 }
 

@@ -10,6 +10,8 @@
 
 pub(super) mod indexing;
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{
     exec::shard_request::ShardRequest,
     index::{DocumentIndex, shard_indexes::INDEXED_DB},
@@ -22,9 +24,6 @@ use crate::{
     value::{DOCUMENT, HASH, fetch::ValueFetcher, large_collection_id},
 };
 
-/// The documents of a slice are fetched until their records have this size. So large documents are
-/// fetched one at a time, and a search fails only if a single one exceeds the cache.
-const SLICE_FETCH_BYTES: u64 = 128 << 10;
 /// A write waits for a whole document only if that has at most this many records.
 const WRITE_FETCH_RECORDS_MAX: usize = 128;
 
@@ -54,8 +53,10 @@ impl Shard {
 
     /// Fetches the first of these documents, as many as a slice may wait for.
     fn fetch_documents(&self, keys: &mut dyn Iterator<Item = &[u8]>) {
-        keys.take_while(|_| self.log.fetched_bytes() < SLICE_FETCH_BYTES)
-            .for_each(|key| self.fetch_document(key));
+        keys.take_while(|_| {
+            self.log.fetched_bytes() < sizes::SEARCH_SLICE_FETCH_BYTES.get() as u64
+        })
+        .for_each(|key| self.fetch_document(key));
     }
 
     /// The planner for a key that a command writes: fetches what indexing it will read. So writers

@@ -16,7 +16,7 @@
 //! is an `FT.AGGREGATE` without `KNN`, which returns its matches as they are found.
 
 use super::{
-    shard_search::{DOC_READ_WORK, HitRank, RankOrder, WORK_PER_SLICE},
+    shard_search::{DOC_READ_WORK, HitRank, RankOrder, work_per_slice},
     top_hits::{ScoredHits, SearchHit, TopHits},
 };
 use crate::{
@@ -217,11 +217,11 @@ impl MatchScan {
             work += self.rank(doc_id, context);
         }
         let is_streaming = context.request.is_streaming();
-        while work < WORK_PER_SLICE && self.graph_search.is_none() && self.has_candidates() {
-            if is_streaming && self.top.hits.len() * DOC_READ_WORK > WORK_PER_SLICE {
+        while work < work_per_slice() && self.graph_search.is_none() && self.has_candidates() {
+            if is_streaming && self.top.hits.len() * DOC_READ_WORK > work_per_slice() {
                 break;
             }
-            let budget = WORK_PER_SLICE - work;
+            let budget = work_per_slice() - work;
             work += match self.changed.pop() {
                 Some(doc_id) => self.test_and_rank(doc_id, context),
                 None if self.candidates.is_exact => self.rank_matches(context, budget),
@@ -244,15 +244,15 @@ impl MatchScan {
         if !batch.is_empty() {
             work += self.collect_batch(&batch, context, collect);
         }
-        while work < WORK_PER_SLICE && self.graph_search.is_none() && self.has_candidates() {
+        while work < work_per_slice() && self.graph_search.is_none() && self.has_candidates() {
             batch.clear();
             if let Some(doc_id) = self.changed.pop() {
                 batch.extend(self.test(doc_id, context, &mut work).then_some(doc_id));
             }
-            while batch.len() < batch_max && work < WORK_PER_SLICE && self.changed.is_empty() {
+            while batch.len() < batch_max && work < work_per_slice() && self.changed.is_empty() {
                 let Some((base, word)) = self.take_word() else { break };
                 for doc_id in set_bits(base, word) {
-                    if batch.len() == batch_max || work >= WORK_PER_SLICE {
+                    if batch.len() == batch_max || work >= work_per_slice() {
                         self.next = doc_id;
                         break;
                     }
@@ -318,7 +318,7 @@ impl MatchScan {
             (work, is_wanted)
         };
         let (work, outcome) =
-            vectors.continue_search(&mut graph_search, &target, accepts, WORK_PER_SLICE);
+            vectors.continue_search(&mut graph_search, &target, accepts, work_per_slice());
         match outcome {
             HnswOutcome::InProgress => self.graph_search = Some(graph_search),
             HnswOutcome::UseBruteForce => {}

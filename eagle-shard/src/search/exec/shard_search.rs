@@ -22,6 +22,8 @@
 
 use std::{cmp::Ordering, sync::Arc};
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{
     encoding::{WireReader, WireWriter},
     match_scan::{MatchCollector, MatchScan, ScanContext},
@@ -45,9 +47,12 @@ use crate::{
     shard::Shard,
 };
 
-/// The budget of a slice in work units (comparisons of numbers): under a millisecond. Tests need
-/// many slices.
-pub(super) const WORK_PER_SLICE: usize = if cfg!(test) { 20_000 } else { 400_000 };
+/// The budget of a slice in work units. Unit tests need many slices.
+#[inline(always)]
+pub(super) fn work_per_slice() -> usize {
+    if cfg!(test) { 20_000 } else { sizes::SEARCH_SLICE_WORK.get() }
+}
+
 /// The cost of looking up a document by its key and reading it.
 pub(super) const DOC_READ_WORK: usize = 2000;
 /// The cost of a result for which no document is read.
@@ -57,8 +62,6 @@ const EXPLANATIONS: u8 = b'e';
 const CLAUSE_COUNTS: u8 = b'c';
 const REFERENCES: u8 = b'f';
 const RANKED: u8 = b'r';
-/// The approximate maximum size of a shard's response, in bytes.
-pub(super) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// For a first page, a shard attaches fields to its best hits until its response has this size. So
 /// a small search needs no fetch.
 const ATTACHED_BYTES_MAX: usize = 8 << 10;
@@ -309,7 +312,7 @@ impl SearchTask {
 
     /// The documents on the disk that its next slice needs, the first needed first.
     pub(crate) fn awaited_documents(&self) -> impl Iterator<Item = u32> {
-        let hit_count = if self.awaits_hits { WORK_PER_SLICE / DOC_READ_WORK } else { 0 };
+        let hit_count = if self.awaits_hits { work_per_slice() / DOC_READ_WORK } else { 0 };
         self.scan.iter().flat_map(move |scan| {
             // The hits of a streaming search are in their order, and others have the best last.
             let (hits, is_streaming) = (&scan.top.hits, self.request.is_streaming());
@@ -372,7 +375,7 @@ impl SearchTask {
         index: &DocumentIndex,
     ) -> Result<(MatchScan, usize), ResultSlice> {
         let has_changed = self.expansion.catch_up(index);
-        let work = self.expansion.advance(index, WORK_PER_SLICE);
+        let work = self.expansion.advance(index, work_per_slice());
         let in_progress = ResultSlice { continuation_id: self.id, ..ResultSlice::default() };
         if !self.expansion.is_complete() {
             return Err(in_progress);
@@ -388,7 +391,7 @@ impl SearchTask {
         if self.reports_clause_counts {
             let counter =
                 self.clause_counter.get_or_insert_with(|| Box::new(ClauseCounter::new(compile())));
-            let clause_counts = counter.advance(shard, index, WORK_PER_SLICE);
+            let clause_counts = counter.advance(shard, index, work_per_slice());
             if clause_counts.is_some() {
                 (self.reports_clause_counts, self.clause_counter) = (false, None);
             }
@@ -465,8 +468,8 @@ impl SearchTask {
             RequestOutput::Rows(_) => (true, false, false),
         };
         let (mut work, mut bytes, mut defers) = (0, 0, false);
-        while work < WORK_PER_SLICE
-            && bytes < RESPONSE_BYTES_MAX
+        while work < work_per_slice()
+            && bytes < sizes::SEARCH_RESPONSE_BYTES_MAX.get()
             && let Some(hit) = scan.top.hits.pop()
         {
             defers |=

@@ -14,7 +14,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use super::{
     encoding::{WireReader, WireWriter},
     shard_request::ShardRequest,
-    shard_search::WORK_PER_SLICE,
+    shard_search::work_per_slice,
 };
 use crate::{
     call::is_keyword,
@@ -116,7 +116,7 @@ pub(super) fn similar_terms(
 ) -> WireWriter {
     // Each term may come with and without its scope. Earlier releases send all terms at once.
     let has_automata = terms.len() <= 2 * GROUP_TERMS;
-    let (work, mut stops) = (WORK_PER_SLICE.div_ceil(terms.len().max(1)), Vec::new());
+    let (work, mut stops) = (work_per_slice().div_ceil(terms.len().max(1)), Vec::new());
     let mut find_similar = |word: &[u8]| {
         let (word, mut similar) = (String::from_utf8_lossy(word).into_owned(), Vec::new());
         let build = || FuzzyAutomaton::new(&word, distance_max, &SharedAutomaton::default());

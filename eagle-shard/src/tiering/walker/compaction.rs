@@ -98,6 +98,7 @@ impl Shard {
                 ControlFlow::Break(has_worked.then_some(freed))
             }
             Availability::Pending => {
+                eagle_pmem::reached!("compaction_awaits_fetch");
                 self.walker.awaits_disk = true;
                 ControlFlow::Break(None)
             }

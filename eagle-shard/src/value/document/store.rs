@@ -17,7 +17,7 @@ use std::{
     sync::atomic::Ordering,
 };
 
-use eagle_pmem::{CollectionId, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, layout::record_bytes_max, test_hooks::sizes};
 
 use super::{
     BYTES_MAX, DocumentError, JsonDocument, JsonEdits, JsonToken, TOKENS_MAX,
@@ -39,9 +39,6 @@ use crate::{
 /// Maximum number of edits of a packed document in one patch. More cause a full rewrite.
 const PATCH_EDITS_MAX: usize = 64;
 
-/// Maximum number of tokens of a large document that a change rewrites. Above that the whole is
-/// rewritten in pieces, which needs no contiguous space.
-const SPLICE_TOKENS_MAX: usize = 4096;
 /// Maximum bytes of new tokens spliced into a large document at once. They need contiguous space,
 /// at most half an *extent* (the log's unit of allocation). A single long string needs that anyway.
 const SPLICE_BYTES_MAX: usize = 256 << 10;
@@ -51,14 +48,8 @@ const SPLICE_STRING_BYTES_MAX: usize = 1 << 20;
 const PIECE_TOKENS: usize = 2048;
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Maximum number of tokens scanned for one value before the command is offloaded.
-const SCANNED_TOKENS_MAX: usize = 64 << 10;
 /// A scan of more tokens causes the document to be outlined ([`super::outline`]).
 const SHORT_SCAN_TOKENS: usize = 1024;
-
-/// Tokens and bytes above which a document is expensive: processing it takes about a millisecond.
-const OFFLOAD_TOKENS: usize = 16 << 10;
-const OFFLOAD_BYTES: usize = 256 << 10;
 
 impl Shard {
     /// The document under a key.
@@ -102,7 +93,7 @@ impl Shard {
             return view.document_at(*found, prefix, is_read_only);
         }
         let limit = match self.may_offload() {
-            true => (SCANNED_TOKENS_MAX, OFFLOAD_BYTES),
+            true => (sizes::JSON_SCANNED_TOKENS_MAX.get(), sizes::JSON_OFFLOAD_BYTES.get()),
             false => (usize::MAX, usize::MAX),
         };
         let id = large_collection_id(self.record(found));
@@ -196,7 +187,7 @@ impl Shard {
 
     /// Fails with an offload request if a JSON argument is long.
     pub(crate) fn offload_if_long_text(&mut self, text: &[u8]) -> Result<(), Error> {
-        let is_long = text.len() > OFFLOAD_BYTES && self.may_offload();
+        let is_long = text.len() > sizes::JSON_OFFLOAD_BYTES.get() && self.may_offload();
         if is_long { Err(self.request_slices()) } else { Ok(()) }
     }
 
@@ -226,10 +217,10 @@ impl Shard {
             return false;
         }
         let (elements, mut bytes) = (self.collections.get(id), 0);
-        elements.len() > OFFLOAD_TOKENS
+        elements.len() > sizes::JSON_OFFLOAD_TOKENS.get()
             || elements.elements(&self.log).any(|record| {
                 bytes += record.value().len();
-                bytes > OFFLOAD_BYTES
+                bytes > sizes::JSON_OFFLOAD_BYTES.get()
             })
     }
 
@@ -341,8 +332,8 @@ impl Shard {
         // Two tokens may be a key and its long string.
         let limit =
             if inserted.len() <= 2 { SPLICE_STRING_BYTES_MAX } else { self.splice_bytes_max() };
-        let is_small =
-            removed.len().max(inserted.len()) <= SPLICE_TOKENS_MAX && inserted_bytes <= limit;
+        let is_small = removed.len().max(inserted.len()) <= sizes::JSON_SPLICE_TOKENS_MAX.get()
+            && inserted_bytes <= limit;
         let expiry = self.expiry(found);
         if let Some(indices_in_whole) = document.indices_in_whole() {
             if !is_small {

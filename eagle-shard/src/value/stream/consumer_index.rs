@@ -13,7 +13,7 @@ use std::{
     ops::ControlFlow,
 };
 
-use eagle_pmem::Log;
+use eagle_pmem::{Log, test_hooks::sizes};
 
 use super::{
     ConsumerGroup, PendingEntry, StreamChanges, StreamConsumer, StreamId, StreamView, item,
@@ -23,8 +23,6 @@ use crate::value::elements::{ElementTable, READ_AHEAD_MIN};
 /// The format version of the log's file from which pending entries are not stored by consumer too.
 pub(crate) const CONSUMER_INDEX_VERSION: u32 = 9;
 
-/// The pending entries that a scan fetches together.
-const SCAN_BATCH_LEN: usize = 2048;
 /// The memory of an ID and of a consumer, in trees whose nodes are about half full.
 const ID_BYTES: usize = 34;
 const CONSUMER_BYTES: usize = 220;
@@ -74,13 +72,13 @@ impl GroupIndex {
                 let start = stream.count_before(&item::pending_key(group.number, from));
                 let end = stream.ranks(&item::pending_prefix(group.number)).end;
                 // The item after the batch ends the visit.
-                let ranks = start..end.min(start + SCAN_BATCH_LEN) + 1;
+                let ranks = start..end.min(start + sizes::PENDING_SCAN_BATCH_LEN.get()) + 1;
                 if !stream.is_fetched() || !elements.ranks(ranks) {
                     // The batches of this round count towards the limit, but are not needed again.
                     return elements.fetcher.log().allow_fetch_excess();
                 }
             }
-            let end = self.len + SCAN_BATCH_LEN;
+            let end = self.len + sizes::PENDING_SCAN_BATCH_LEN.get();
             self.cursor = None;
             stream.for_each_pending(group, from, |id, pending| {
                 if self.len == end {

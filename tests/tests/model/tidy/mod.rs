@@ -9,6 +9,7 @@
 //! | `layers` | imports between the modules of a crate |
 //! | `module_tables` | tables like this one |
 //! | `pages` | Markdown pages |
+//! | `test_hooks` | the tables of adjustable sizes and marks |
 
 mod benchmarks;
 mod data_types;
@@ -16,6 +17,7 @@ mod formats;
 mod layers;
 mod module_tables;
 mod pages;
+mod test_hooks;
 
 use std::{
     collections::BTreeMap,

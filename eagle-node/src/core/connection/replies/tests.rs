@@ -111,19 +111,19 @@ fn sent_replies_are_freed_while_others_are_pending() {
 fn large_replies_are_sent_in_order_from_several_buffers() {
     // Also if the last of them, or a small part of a buffer, waits for a commit.
     let mut replies = ReplyQueue::default();
-    let large = |byte: u8| vec![byte; FULL_BYTES + 100];
+    let large = |byte: u8| vec![byte; sizes::REPLY_BUFFER_BYTES.get() + 100];
     for byte in *b"abc" {
         put(&mut replies, &large(byte), None);
     }
     put(&mut replies, b"d", Some(10));
     put(&mut replies, &large(b'e'), None);
-    assert_eq!(replies.unsent_bytes(), 4 * (FULL_BYTES + 100) + 1);
-    assert!(replies.memory() < 7 * FULL_BYTES, "{}", replies.memory());
+    assert_eq!(replies.unsent_bytes(), 4 * (sizes::REPLY_BUFFER_BYTES.get() + 100) + 1);
+    assert!(replies.memory() < 7 * sizes::REPLY_BUFFER_BYTES.get(), "{}", replies.memory());
     let mut all = Vec::new();
     for committed in [9, 9, 9, 9, 10] {
         assert_eq!(
             replies.is_sendable(at(committed)),
-            all.len() < 3 * (FULL_BYTES + 100) || committed == 10
+            all.len() < 3 * (sizes::REPLY_BUFFER_BYTES.get() + 100) || committed == 10
         );
         all.extend(take(&mut replies, committed));
     }
@@ -133,11 +133,11 @@ fn large_replies_are_sent_in_order_from_several_buffers() {
     // A full buffer can still be gated, or taken all at once.
     put(&mut replies, &large(b'f'), None);
     put(&mut replies, b"", None);
-    replies.withhold(FULL_BYTES);
+    replies.withhold(sizes::REPLY_BUFFER_BYTES.get());
     replies.end_parts(written(20));
     assert_eq!(take(&mut replies, 19).len(), 100);
     put(&mut replies, &large(b'g'), None);
-    assert_eq!(replies.take_all().0.len(), 2 * FULL_BYTES + 100);
+    assert_eq!(replies.take_all().0.len(), 2 * sizes::REPLY_BUFFER_BYTES.get() + 100);
     assert!(replies.is_idle());
 }
 

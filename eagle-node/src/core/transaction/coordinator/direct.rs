@@ -1,6 +1,7 @@
 //! Runs a multi-shard command on held cores ([`crate::core::hold`]). Its async function
 //! ([`super::commands`]) gets each response at once. `home` is the client's core.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_shard::spec::{CommandFlags, CommandRoute, MultiKeyPlan};
 
 use super::{
@@ -16,7 +17,6 @@ use crate::{
         transaction::{key_analysis::KeyScope, plan::TransactionPlan},
     },
     engine::request::RequestContext,
-    scheduling::path::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
 
 /// The maximum capacity of the buffers that are reused.
@@ -30,7 +30,10 @@ pub(crate) fn run(
     has_single_owner: bool,
 ) -> Option<DispatchFlow> {
     let (spec, args, is_nested) = (context.meta.spec, context.args, home.hold.in_transaction());
-    let is_small = || args.len() <= 2 * DIRECT_ITEMS_MAX && args.bytes_len() <= DIRECT_BYTES_MAX;
+    let is_small = || {
+        args.len() <= 2 * sizes::DIRECT_ITEMS_MAX.get()
+            && args.bytes_len() <= sizes::DIRECT_BYTES_MAX.get()
+    };
     // A message to its only shard would end the batch, and stall the commands after it.
     let may_join =
         || batch::is_open(home) && is_short(spec) && !spec.flags.contains(CommandFlags::BLOCKING);
@@ -95,7 +98,7 @@ fn run_steps(
     };
     let responses: usize = buffers.responses.iter().map(Vec::capacity).sum();
     if responses + buffers.step.memory_bytes() <= RETAINED_BYTES_MAX
-        && context.args.len() <= 2 * DIRECT_ITEMS_MAX
+        && context.args.len() <= 2 * sizes::DIRECT_ITEMS_MAX.get()
     {
         home.hold.buffers = Some(buffers);
     }

@@ -118,12 +118,14 @@ impl Core {
             }
             FlushStep::Running | FlushStep::Marking => {
                 state.flush = Some(FlushStep::Committing);
+                eagle_pmem::reached!("index_flush_marked");
                 // The file is synced, so a power failure must not bring the keys back either.
                 fan_out.meta.durability = DurabilityLevel::Synced;
                 self.commit_transaction(index, state, now);
             }
             // Otherwise the next start decides.
             FlushStep::Committing if fan_out.failure != Some(FanOutFailure::NotDurable) => {
+                eagle_pmem::reached!("index_flush_committed");
                 self.shared.has_uncommitted_flush.store(false, Ordering::SeqCst);
                 self.store_definitions(index, state, 1);
             }

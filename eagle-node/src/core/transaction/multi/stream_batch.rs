@@ -16,6 +16,7 @@
 //! The last request may be `#mark mark`, which records the position after the batch
 //! ([`eagle_shard::persistence::replica_mark`]).
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, Protocol, Reply, number};
 use eagle_shard::{
     command::{DEL, request_check},
@@ -49,9 +50,6 @@ use crate::{
 pub(crate) const REQUEST_NAME: &[u8] = b"#batch";
 /// With this many commands for each other core, a batch is likely to need all of them.
 const COMMANDS_PER_CORE_MIN: u64 = 4;
-/// A larger batch may not fit in the space that a replica's shard has for any transaction, so its
-/// writes are estimated.
-pub(crate) const UNESTIMATED_BYTES_MAX: usize = 96 << 10;
 
 /// Each shard reserves space for a whole batch whose keys are unknown, up to this size.
 const UNPARSED_BYTES_MAX: usize = 2 << 20;
@@ -86,7 +84,9 @@ pub(crate) fn start(
     let mut batch = MultiState::new(TransactionKind::StreamBatch, KeyScope::Declared);
     // It has a commit of its own, because the link has chosen its size.
     (batch.requests, batch.contents.needs) = (requests.to_vec(), TransactionNeeds::OWN_COMMIT);
-    if requests.len() <= UNESTIMATED_BYTES_MAX && should_hold_all_cores(core, session, count) {
+    if requests.len() <= sizes::UNESTIMATED_BYTES_MAX.get()
+        && should_hold_all_cores(core, session, count)
+    {
         let plan = TransactionPlan::for_unparsed_batch(core);
         let path = choose_path(core, session, &plan);
         match hold::direct::begin(core, session, (&plan, path), now) {
@@ -127,7 +127,7 @@ fn should_hold_all_cores(core: &mut Core, session: &Session, count: u64) -> bool
 /// With whole shards locked, this core need not decode the requests, and no key needs a lock of its
 /// own. Readers must not wait for a sync or for the disk, though.
 fn should_lock_all_shards(core: &Core, session: &Session, count: u64, bytes: usize) -> bool {
-    (UNESTIMATED_BYTES_MAX + 1..=UNPARSED_BYTES_MAX).contains(&bytes)
+    (sizes::UNESTIMATED_BYTES_MAX.get() + 1..=UNPARSED_BYTES_MAX).contains(&bytes)
         && count > COMMANDS_PER_CORE_MIN * u64::from(core.cores)
         && !waits_for_syncs(core, session)
         && !core.engine.shard.has_cold_data()

@@ -7,6 +7,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{Args, ArgsBatch, Decoder, OwnedArgs, Reply, ReplyReferences};
 use eagle_shard::{
     command::DEL,
@@ -30,9 +31,6 @@ use crate::{
     origin::{CoreId, TurnTime},
     table::{self, FoundCommand},
 };
-
-/// The size at which a part takes no more commands. It runs in one turn.
-const PART_BYTES: usize = 32 << 10;
 
 /// Whether a command uses only the key in its first argument, so that it commutes with those of
 /// other shards. `has_more_args`: something follows that key.
@@ -60,7 +58,9 @@ impl PartList {
         let Some(shard) = shard.filter(|_| !request.is_empty()) else { return };
         match self.0.back_mut() {
             Some((id, part))
-                if *id == shard && part.end == request.start && part.len() < PART_BYTES =>
+                if *id == shard
+                    && part.end == request.start
+                    && part.len() < sizes::BATCH_PART_BYTES.get() =>
             {
                 part.end = request.end;
             }

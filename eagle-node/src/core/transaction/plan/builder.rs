@@ -1,5 +1,6 @@
 //! Collects what the requests of a session's transaction touch, while they are queued.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     command::{DEL, args::is_keyword},
@@ -12,15 +13,12 @@ use eagle_shard::{
 };
 
 use super::{TransactionKind, TransactionNeeds, TransactionPlan};
-use crate::{
-    core::{
-        Core,
-        transaction::{
-            inspection::ValueCopy,
-            key_analysis::{KeyScope, runs_in_one_step},
-        },
+use crate::core::{
+    Core,
+    transaction::{
+        inspection::ValueCopy,
+        key_analysis::{KeyScope, runs_in_one_step},
     },
-    scheduling::path::{DIRECT_BYTES_MAX, DIRECT_ITEMS_MAX},
 };
 
 /// What requests may do with the links of their keys, if those have any.
@@ -227,7 +225,8 @@ impl PlanBuilder {
                 plan.needs |= TransactionNeeds::CLIENT_CORE | TransactionNeeds::OWN_COMMIT;
                 bytes += key.len();
             }
-            let is_large = self.count > DIRECT_ITEMS_MAX || bytes > DIRECT_BYTES_MAX;
+            let is_large =
+                self.count > sizes::DIRECT_ITEMS_MAX.get() || bytes > sizes::DIRECT_BYTES_MAX.get();
             plan.needs.set(TransactionNeeds::SEVERAL_TURNS, is_large);
             if plan.writes() {
                 plan.write_size_on_each = self.write_size_on_each;

@@ -26,9 +26,6 @@ use super::{
 };
 use crate::search::aggregate::{pipeline::ResultRow, row_value::RowValue};
 
-/// The most references that are requested together, which bounds the size of a request.
-const BATCH_REFERENCES_MAX: usize = 1024;
-
 /// A ranked document whose fields are not loaded.
 struct DocumentReference<'a> {
     key: &'a [u8],

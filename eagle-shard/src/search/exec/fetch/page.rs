@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use super::{BATCH_REFERENCES_MAX, DocumentReference, DocumentRequest, FetchedDocuments};
+use eagle_pmem::test_hooks::sizes;
+
+use super::{DocumentReference, DocumentRequest, FetchedDocuments};
 use crate::{
     compact_sort::CompactSort,
     search::{
@@ -57,7 +59,7 @@ impl PageFetch {
         let end = self.count.min(results.len());
         let is_loaded = |found: &&FoundDocument| found.unloaded.is_none();
         self.loaded += results[self.loaded..end].iter().take_while(is_loaded).count();
-        self.requested = end.min(self.loaded + BATCH_REFERENCES_MAX);
+        self.requested = end.min(self.loaded + sizes::SEARCH_BATCH_REFERENCES_MAX.get());
         if self.loaded == end {
             results.truncate(end);
             if self.has_new_sort_keys {

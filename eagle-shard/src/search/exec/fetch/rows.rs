@@ -3,7 +3,9 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{BATCH_REFERENCES_MAX, DocumentReference, DocumentRequest, FetchedDocuments};
+use eagle_pmem::test_hooks::sizes;
+
+use super::{DocumentReference, DocumentRequest, FetchedDocuments};
 use crate::search::{
     aggregate::{
         cursor::RowReferences,
@@ -99,7 +101,7 @@ impl RowFetch {
         let wanted = (self.count - self.pipeline.rows.len()).max(self.dropped / 2);
         let mut rest = WireReader(&encoded[self.done..]);
         let references = std::iter::from_fn(|| DocumentReference::read(&mut rest));
-        references.take(wanted.min(BATCH_REFERENCES_MAX)).for_each(drop);
+        references.take(wanted.min(sizes::SEARCH_BATCH_REFERENCES_MAX.get())).for_each(drop);
         self.requested = encoded.len() - rest.0.len();
         let request = DocumentRequest::new(&self.search, &encoded[self.done..self.requested]);
         Ok(targets.broadcast(&ShardRequest::Fetch(request)))

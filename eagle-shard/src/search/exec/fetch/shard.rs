@@ -4,6 +4,8 @@
 //! follows, and the size of the references that are left for the next request. Then come the key
 //! and sort key of each document that has changed since the ranking. Earlier releases ignore those.
 
+use eagle_pmem::test_hooks::sizes;
+
 use super::{DocumentReference, DocumentRequest};
 use crate::{
     search::{
@@ -12,7 +14,7 @@ use crate::{
             encoding::{WireReader, WireWriter},
             match_scan::ScanContext,
             result_fields::ResultLoader,
-            shard_search::{DOC_READ_WORK, RESPONSE_BYTES_MAX, WORK_PER_SLICE},
+            shard_search::{DOC_READ_WORK, work_per_slice},
         },
         index::{DocumentIndex, shard_indexes::LocalIndex},
         query::{matcher::QueryMatcher, request::SearchRequest, term_expansion::TermExpansion},
@@ -30,7 +32,7 @@ impl DocumentRequest {
         let mut wire = WireReader(self.references());
         std::iter::from_fn(move || Some(DocumentReference::read(&mut wire)?.key))
             .filter(move |key| index.is_some_and(|index| own_doc_id(shard, index, key).is_some()))
-            .take(WORK_PER_SLICE / DOC_READ_WORK)
+            .take(work_per_slice() / DOC_READ_WORK)
     }
 
     /// Loads documents until the budget of a slice is used up, or one is on the disk.
@@ -41,7 +43,10 @@ impl DocumentRequest {
         let loader = ResultLoader::new(&request, (shard, index), bytes_max);
         let (mut response, mut work) = (WireWriter::with_tag(b'd'), 0);
         let (mut rest, mut sort_keys) = (WireReader(self.references()), WireWriter::default());
-        while !rest.0.is_empty() && work < WORK_PER_SLICE && response.0.len() < RESPONSE_BYTES_MAX {
+        while !rest.0.is_empty()
+            && work < work_per_slice()
+            && response.0.len() < sizes::SEARCH_RESPONSE_BYTES_MAX.get()
+        {
             let before = rest;
             let DocumentReference { key, fingerprint, computed } =
                 DocumentReference::read(&mut rest).ok_or(ExecutionError::MalformedResponse)?;

@@ -2,7 +2,7 @@
 
 use std::{fmt, iter};
 
-use eagle_node::core::connection::fairness::QUOTA_COMMANDS;
+use eagle_pmem::test_hooks::sizes;
 use eagle_shard::spec::CommandFlags;
 use fastrand::Rng;
 
@@ -140,7 +140,7 @@ fn draw_command(
 /// A script or an `EXEC` that yields after each of these commands.
 pub(super) fn yielding(commands: &[ArgList], keys: &[String], rng: &mut Rng) -> Vec<ArgList> {
     if rng.u8(..3) == 0 {
-        let pause = || iter::repeat_n(words("PING"), QUOTA_COMMANDS);
+        let pause = || iter::repeat_n(words("PING"), sizes::QUOTA_COMMANDS.get());
         let queued = commands.iter().flat_map(|args| iter::once(args.clone()).chain(pause()));
         return iter::once(words("MULTI")).chain(queued).chain([words("EXEC")]).collect();
     }
