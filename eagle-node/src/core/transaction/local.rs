@@ -8,7 +8,7 @@ use eagle_shard::memory::{
 };
 
 use crate::{
-    core::{Core, connection::Session},
+    core::{Core, connection::Session, hold},
     origin::TurnTime,
 };
 
@@ -22,6 +22,10 @@ pub(super) fn run(
     work: impl FnOnce(&mut Core, &mut Session, Option<WriteRefusal>),
 ) -> bool {
     let (conn, source) = (session.conn, session.options.source);
+    if write_size.is_some() {
+        // A release may commit this core's log, which is impossible within the group.
+        hold::release(home, now);
+    }
     let outcome = write_size.map(|size| home.begin_part((home.id, conn), size, source, now));
     if outcome == Some(Admission::Waits) {
         return false;

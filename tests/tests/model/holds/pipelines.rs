@@ -70,6 +70,26 @@ fn pipelines_get_the_replies_of_one_shard() {
 }
 
 #[test]
+fn a_local_script_follows_commands_whose_events_are_unsent() {
+    // The pipeline holds other cores when the script begins. Its slow command must not make the
+    // core commit the events, and with them half of the script.
+    for seed in seeds(0..4) {
+        let mut sim = holding(SimNode::with_stages(params(seed), Config::default()));
+        let [client, subscriber] = [0, 1].map(|core| sim.connect(core));
+        sim.request(client, &["CONFIG", "SET", "notify-keyspace-events", "KA"]);
+        sim.request(subscriber, &["PSUBSCRIBE", "*"]);
+        let script = b"redis.call('RPUSH', KEYS[1], 'a') redis.call('LREM', KEYS[1], 0, 'b')";
+        let requests = (0..12).flat_map(|nth| {
+            let [string, list] = ["string", "list"].map(|name| format!("{name}{nth}").into_bytes());
+            [encode(&[b"INCR", &string]), encode(&[b"EVAL", script, b"1", &list])]
+        });
+        sim.deliver_to_idle_node(client, &requests.collect::<Vec<_>>().concat());
+        let has_all = |sim: &SimNode| received(sim, subscriber).matches("rpush").count() == 12;
+        assert!(sim.run_until(50_000, has_all), "EAGLE_SEED={seed}");
+    }
+}
+
+#[test]
 fn consecutive_commands_write_their_markers_once() {
     // Ten commands in a pipeline take less of the log than the same ten sent one at a time.
     let log_bytes = |is_pipelined: bool| {
