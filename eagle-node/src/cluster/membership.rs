@@ -441,6 +441,17 @@ impl ControlPlane {
                     Some(waiter),
                 );
             }
+            // The users have changed since it was admitted, so it proves its password again. The
+            // rejection would be repeated for the same request ID.
+            Ok(ClusterResponse::Rejected(reply))
+                if reply == TopologyError::Outdated.to_string() =>
+            {
+                *may_be_admitted = false;
+                if let Some(join) = &mut self.identity.pending_join {
+                    join.proposal.request_id = self.rng.u128(..);
+                }
+                self.persist_identity();
+            }
             Ok(ClusterResponse::Rejected(reply)) => {
                 self.abort_join(waiter, ClusterChangeError::Refused(reply));
             }
@@ -698,5 +709,46 @@ impl ControlPlane {
                 self.pending_invitations.push((waiter, node, deadline));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::{RaftTuning, control_plane::LocalNode};
+
+    /// Runs a node until it sends a join request. Returns the IDs of the request and its proposal.
+    fn next_join(node: &mut ControlPlane) -> (u64, u128) {
+        for _ in 0..=RETRY_TICKS {
+            node.tick();
+            while node.next_ready().is_some() {
+                node.on_persisted();
+            }
+            for action in node.take_actions() {
+                if let ControlAction::SendRequest { request_id, request, .. } = action
+                    && let ClusterRequest::Join(proposal) = request
+                {
+                    return (request_id, proposal.request_id);
+                }
+            }
+        }
+        panic!("it has given up");
+    }
+
+    #[test]
+    fn a_join_that_has_raced_with_a_change_of_users_is_proposed_anew() {
+        // Any other retry keeps its ID, because the first attempt may still be applied.
+        let local = LocalNode::default();
+        let (identity, log) = bootstrap(None, &local, &mut fastrand::Rng::with_seed(1));
+        let tuning =
+            RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 64 };
+        let mut node = ControlPlane::new(identity, log, local, tuning, &[], 2).unwrap();
+        node.start_join(ProposalWaiter::Nobody, NodeAddress { host: "seed".into(), port: 1 });
+        let (request, first) = next_join(&mut node);
+        node.on_response(request, Ok(ClusterResponse::TimedOut));
+        let (request, second) = next_join(&mut node);
+        let rejection = ClusterResponse::Rejected(TopologyError::Outdated.to_string());
+        node.on_response(request, Ok(rejection));
+        assert!(second == first && next_join(&mut node).1 != first);
     }
 }

@@ -40,7 +40,12 @@ impl Topology {
 
     fn apply_entry(&mut self, entry: &TopologyEntry) -> Result<(), TopologyError> {
         match entry {
-            TopologyEntry::NodeJoin { node, group, slots, feature_version_max } => {
+            TopologyEntry::NodeJoin { users_version: Some(version), .. }
+                if *version != self.shared_users().version =>
+            {
+                Err(TopologyError::Outdated)
+            }
+            TopologyEntry::NodeJoin { node, group, slots, feature_version_max, .. } => {
                 self.add_node((node, *feature_version_max), *group, slots)
             }
             TopologyEntry::NodeAddress { node } => self.update_node(node),

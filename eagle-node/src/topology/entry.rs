@@ -38,6 +38,10 @@ pub enum TopologyEntry {
         /// The newest feature version that it supports.
         #[serde(default)]
         feature_version_max: FeatureVersion,
+        /// The version of the shared users that admitted it. The entry is rejected if that has
+        /// changed, because its password may be revoked. Feature version 4 adds it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        users_version: Option<u64>,
     },
     /// A node has new addresses or a new incarnation (the ID of its data).
     NodeAddress {
@@ -231,7 +235,8 @@ impl TopologyEntry {
     /// The entry with which a node of this release joins.
     #[must_use]
     pub fn node_join(node: TopologyNode, group: GroupId, slots: SlotSet) -> Self {
-        Self::NodeJoin { node, group, slots, feature_version_max: FeatureVersion::NEWEST }
+        let feature_version_max = FeatureVersion::NEWEST;
+        Self::NodeJoin { node, group, slots, feature_version_max, users_version: None }
     }
 }
 

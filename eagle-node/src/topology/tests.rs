@@ -55,6 +55,22 @@ fn an_older_node_joins_only_until_the_upgrade_is_finalized() {
 }
 
 #[test]
+fn a_join_is_rejected_if_the_users_that_admitted_it_have_changed() {
+    // The proposal may have waited on a partitioned node while the password was revoked.
+    let admitted_by = |version| {
+        let mut entry = joins(2, slots([]));
+        let TopologyEntry::NodeJoin { users_version, .. } = &mut entry else { unreachable!() };
+        *users_version = Some(version);
+        entry
+    };
+    let users = vec![("default".to_owned(), Some("user default off".to_owned()))];
+    let change = TopologyEntry::SetUsers { base_version: 0, users, is_configured: false };
+    let entries = [joins(1, slots([])), change, admitted_by(0), admitted_by(1)];
+    let results = apply(&mut Topology::new(FeatureVersion::NEWEST), entries);
+    assert_eq!(results, [Ok(()), Ok(()), Err(TopologyError::Outdated), Ok(())]);
+}
+
+#[test]
 fn a_slot_has_at_most_one_owner() {
     // A node that brings another node's slots is rejected. Slots only move from their owner.
     let mut topology = Topology::default();
