@@ -2,12 +2,16 @@
 //!
 //! As in Redis, a connection stays logged in when its password is removed or its user is disabled.
 //! That must not extend to a login after such a change, which a node accepts if it was down,
-//! stalled or partitioned. Two rules prevent it:
+//! stalled, partitioned or behind a slow link. The cluster thread knows until when the users are
+//! *confirmed* to be current, and these rules follow from that time:
 //!
-//! - From its start until it has caught up, a node's users are *provisional*: they can inspect and
-//!   repair the node, but use neither data nor users.
-//! - When a node learns of a change late, it verifies the logins from that period again. For one
-//!   by certificate, the user only has to be enabled.
+//! - When a node learns of a change after it, it verifies the logins since then again. For one by
+//!   certificate, the user only has to be enabled.
+//! - Access that would outlast the connection, through a join or a new secret, is granted only
+//!   before it.
+//! - Until their first confirmation, a node's users are *provisional*: they can inspect and repair
+//!   the node, but use neither data nor users. So are those of a replica that still gets writes
+//!   long after it.
 
 use std::sync::{Arc, LazyLock};
 
@@ -15,7 +19,9 @@ use eagle_resp::Args;
 use eagle_shard::{call::DbId, glob, spec::SecretArgs};
 use serde::{Deserialize, Serialize};
 
-use super::{Acl, AclUser, ChannelDefault, password::PasswordHash, selector::AclSelector};
+use super::{
+    Acl, AclUser, ChannelDefault, NODE_USER, password::PasswordHash, selector::AclSelector,
+};
 use crate::table::CommandRow;
 
 /// The upper bound on the permissions of a provisional user.
@@ -119,6 +125,12 @@ impl Acl {
             return login.is_accepted_by(current).then_some(current);
         }
         Some(current)
+    }
+
+    /// Whether a connection's user still exists, and has no late change that may revoke its login.
+    pub(crate) fn is_login_current(&self, user: &AclUser) -> bool {
+        user.name() == NODE_USER
+            || self.find_same_user(user).is_some_and(|it| it.late_change == user.late_change)
     }
 
     /// Sets whether all users are provisional.

@@ -62,7 +62,7 @@ impl StoredClusterState {
 
     /// What the node knows of the other members.
     pub(crate) fn known_members(&self, key: Arc<NodeKey>) -> KnownMembers {
-        KnownMembers::new(&self.identity, key, &self.member, false)
+        KnownMembers::new(&self.identity, key, &self.member)
     }
 
     /// Whether another node of its group had all acknowledged writes, as far as this one knew.

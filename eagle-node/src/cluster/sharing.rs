@@ -22,7 +22,7 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, DEFAULT_USER, NODE_USER, SetUserError, login::LateChange},
+    acl::{Acl, AclUser, DEFAULT_USER, SetUserError, login::LateChange},
     config::{Config, set::ConfigSetError, users},
     core::jobs::{ClusterChange, NodeRequests, SharedChange},
     shared::{SharedState, cluster::ClusterView},
@@ -35,7 +35,8 @@ use crate::{
 /// How often a change is attempted if other nodes change users concurrently.
 const ATTEMPTS_MAX: usize = 20;
 
-/// How long other nodes may take to learn a change, in milliseconds.
+/// How long other nodes may take to learn a change, in milliseconds. They rely on it: no change of
+/// users is acknowledged sooner without them.
 pub(super) const PROPAGATION_TIMEOUT_MS: u64 = 1_000;
 
 /// How long a change waits for a failover group to form.
@@ -86,8 +87,7 @@ pub(crate) fn share(
         }
         // The author may have lost its permissions before it sent the command.
         let (_, config) = shared.config();
-        let current = config.acl.find_same_user(author).map(|user| user.late_change);
-        if !is_script && author.name() != NODE_USER && current != Some(author.late_change) {
+        if !is_script && !config.acl.is_login_current(author) {
             return Err(SharingError::AuthorChanged);
         }
         let (entry, deleted) = entry_for(change, &view.topology, &config)?;
@@ -190,11 +190,12 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
         let Some(view) = shared.cluster.view() else { return true };
         // A stalled or partitioned primary accepts writes with the old users, until its lease ends.
         // Its earlier silence does not count, because it may have reached the leader meanwhile.
+        // A node that refuses the connection may still be running.
         nodes.retain(|node| {
             let announced_ms = view.topology.announced_timeout_ms(*node);
             let timeout_ms = own_timeout_ms.max(announced_ms.unwrap_or_default());
-            start.elapsed() < Duration::from_millis(timeout_ms)
-                && !view.topology.slots_of(*node).is_empty()
+            let lease_ms = if view.topology.slots_of(*node).is_empty() { 0 } else { timeout_ms };
+            start.elapsed() < Duration::from_millis(lease_ms.max(PROPAGATION_TIMEOUT_MS))
         });
         if nodes.is_empty() || is_script {
             return true;

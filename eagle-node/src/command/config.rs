@@ -82,7 +82,10 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         return Err(Error::Syntax);
     }
     let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
-    if let Some((name, reason)) = pairs.iter().find_map(|pair| unavailable_change(core, *pair)) {
+    let unavailable = pairs.iter().find_map(|pair| {
+        unavailable_change(core, *pair).or_else(|| unconfirmed_secret(core, call, pair.0))
+    });
+    if let Some((name, reason)) = unavailable {
         let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(reason));
         let error = ConfigSetError::Rejected(name.into(), failure);
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
@@ -130,6 +133,27 @@ fn unavailable_change(
         }
         _ => None,
     }
+}
+
+/// The same for a secret, if the client's login may have been revoked. The secret would stay when
+/// its connection is closed. Raft decides on a shared password instead.
+fn unconfirmed_secret(
+    core: &Core,
+    call: &NodeCall<'_>,
+    name: &[u8],
+) -> Option<(&'static str, &'static str)> {
+    const UNCONFIRMED: &str = "the node has no leader, or has not caught up with it: try again";
+    let (name, shared) = (table::find(name)?.name, core.shared());
+    let is_checked = core.config().cluster.shares_users()
+        && is_secret_directive(name.as_bytes())
+        && name != "requirepass"
+        && !call.session.is_internal();
+    // The core may not have loaded the confirmed users yet.
+    let is_confirmed = || {
+        shared.cluster.are_users_confirmed(call.now.mono_us)
+            && shared.config().1.acl.is_login_current(&call.session.user)
+    };
+    (is_checked && !is_confirmed()).then_some((name, UNCONFIRMED))
 }
 
 fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {

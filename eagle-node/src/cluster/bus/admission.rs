@@ -33,7 +33,7 @@ use crate::{
     origin::PeerAddr,
     os::entropy::entropy,
     shared::logins::LoginLimiter,
-    topology::{NodeId, NodeKey, NodePublicKey, Topology},
+    topology::{NodeId, NodeKey, NodePublicKey, Topology, encode_bytes},
 };
 
 /// A running member sends a heartbeat to each other one every two seconds.
@@ -57,7 +57,7 @@ pub(super) enum PeerAccess {
 pub(super) enum PeerRefusal {
     #[error("it has another cluster-secret")]
     Secret,
-    #[error("it does not know the password")]
+    #[error("the two nodes have no current password in common")]
     Password,
     #[error(
         "it is on another host, and this node has no password. Give all nodes the same requirepass \
@@ -93,22 +93,15 @@ pub(crate) struct KnownMembers {
     topology: Arc<Topology>,
     /// The Raft IDs of the Raft group. A forgotten node stays in it for a moment.
     raft_ids: Vec<u64>,
-    /// No change of the shared users can have been acknowledged without this node.
-    are_users_confirmed: bool,
 }
 
 impl KnownMembers {
-    pub(crate) fn new(
-        identity: &NodeIdentity,
-        key: Arc<NodeKey>,
-        member: &RaftMember,
-        are_users_confirmed: bool,
-    ) -> Self {
+    pub(crate) fn new(identity: &NodeIdentity, key: Arc<NodeKey>, member: &RaftMember) -> Self {
         let conf = member.conf_state();
         let raft_ids = [&*conf.voters, &conf.learners, &conf.voters_outgoing].concat();
         let (public_key, topology) = (key.public_key(), Arc::clone(member.topology()));
         let (me, cluster) = (identity.id, identity.cluster);
-        Self { me, cluster, key, public_key, topology, raft_ids, are_users_confirmed }
+        Self { me, cluster, key, public_key, topology, raft_ids }
     }
 
     fn is_alone(&self) -> bool {
@@ -149,6 +142,7 @@ impl KnownMembers {
 /// See the [module](self).
 pub(crate) struct BusAdmission {
     config: Box<dyn Fn() -> Arc<Config> + Send + Sync>,
+    are_users_confirmed: Box<dyn Fn() -> bool + Send + Sync>,
     /// `None` in a subcommand, and before a node has opened its state file.
     members: Mutex<Option<Arc<KnownMembers>>>,
     /// The key that each member has last used, and when, if the topology lacks it.
@@ -159,10 +153,15 @@ pub(crate) struct BusAdmission {
 }
 
 impl BusAdmission {
-    /// `config` returns the current configuration.
-    pub(crate) fn new(config: impl Fn() -> Arc<Config> + Send + Sync + 'static) -> Self {
+    /// `config` returns the current configuration, and `are_users_confirmed` whether it has each
+    /// acknowledged change of the shared users.
+    pub(crate) fn new(
+        config: impl Fn() -> Arc<Config> + Send + Sync + 'static,
+        are_users_confirmed: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
         Self {
             config: Box::new(config),
+            are_users_confirmed: Box::new(are_users_confirmed),
             members: Mutex::default(),
             keys_in_use: Mutex::default(),
             limiter: LoginLimiter::new(entropy()),
@@ -251,6 +250,28 @@ impl BusAdmission {
         access == Ok(PeerAccess::Full)
     }
 
+    /// The version of the shared users that admit peers now. `None` during the upgrade from 0.4.0,
+    /// which would ignore it in a join, and so compute another topology.
+    pub(super) fn users_version(&self) -> Option<u64> {
+        let members = self.members().filter(|members| members.has_node_keys())?;
+        Some(members.topology.shared_users().version)
+    }
+
+    fn has_current_users(&self, members: &KnownMembers) -> bool {
+        members.is_alone() || (self.are_users_confirmed)()
+    }
+
+    /// Whether a command has revoked a login for the nodes of a cluster that has slots. The
+    /// configuration may still have it, and so this node still offers it.
+    fn is_revoked(&self, login: &PlainLogin) -> bool {
+        let Some(members) = self.members() else { return false };
+        let user = members.topology.shared_users().users.get(&encode_bytes(&login.user));
+        user.is_some_and(|user| !user.is_configured)
+            && members.topology.assigned_slot_count() > 0
+            && self.has_current_users(&members)
+            && !(self.config)().acl.accepts_cluster_admin(&login.user, &login.password.0)
+    }
+
     /// Whether the upgrade from 0.4.0 is not finalized.
     pub(super) fn is_upgrading(&self) -> bool {
         self.members().is_some_and(|members| !members.has_node_keys())
@@ -283,7 +304,7 @@ impl BusAdmission {
                 return Err(PeerRefusal::ProtectedMode);
             }
         }
-        if members.is_some_and(|members| !members.are_users_confirmed && !members.is_alone()) {
+        if members.is_some_and(|members| !self.has_current_users(members)) {
             return Ok(PeerAccess::Unconfirmed);
         }
         // A member whose state file is from before the upgrade has a new key, and must be reached.
@@ -318,7 +339,7 @@ impl BusAdmission {
     }
 
     /// Checks a node that has accepted this one's connection. It need not be a cluster admin here,
-    /// if it knows a password that this node has offered.
+    /// if it knows a password that this node has offered and that is not revoked.
     pub(super) fn check_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
         let now = Instant::now();
         let has_key_in_use = peer
@@ -330,8 +351,10 @@ impl BusAdmission {
             && self
                 .members()
                 .is_some_and(|it| it.is_alone() && it.topology.failover_group().is_some());
+        let has_login =
+            peer.login.as_ref().is_some_and(|it| is_lone_primary || !self.is_revoked(it));
         match self.access_of(peer, now) {
-            _ if peer.login.is_some() || has_key_in_use => Ok(()),
+            _ if has_login || has_key_in_use => Ok(()),
             // A recovered node must notice that the others run again.
             Ok(PeerAccess::FormerMember) if !is_lone_primary => Err(PeerRefusal::Password),
             access => access.map(drop),
@@ -386,7 +409,7 @@ mod tests {
         }
         let config =
             Arc::new(Config::default().with_changes(&[(b"requirepass", b"pw")], true).unwrap());
-        let admission = BusAdmission::new(move || Arc::clone(&config));
+        let admission = BusAdmission::new(move || Arc::clone(&config), || true);
         admission.set_members(KnownMembers {
             me: id(1),
             cluster: 1,
@@ -394,7 +417,6 @@ mod tests {
             public_key: key(1).public_key(),
             topology: topology.into(),
             raft_ids: raft_nodes.iter().map(|node| id(*node).raft_id()).collect(),
-            are_users_confirmed: true,
         });
         admission
     }
@@ -430,20 +452,71 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_lone_node_of_a_cluster_does_not_trust_a_removed_one() {
-        // It would join the cluster of that node, if its seeds still name it.
-        let admission = admission(FeatureVersion::NEWEST, &[1]);
+    /// The same after these entries, and with these settings.
+    fn changed(
+        raft_nodes: &[u8],
+        entries: Vec<TopologyEntry>,
+        settings: impl FnOnce(&mut Config),
+    ) -> BusAdmission {
+        let admission = admission(FeatureVersion::NEWEST, raft_nodes);
         let mut members =
             Arc::into_inner(admission.members.lock().unwrap().take().unwrap()).unwrap();
-        for node in [2, 3] {
-            let entry = TopologyEntry::NodeForget { node: id(node) };
-            let proposal = TopologyProposal { request_id: 100 + u128::from(node), entry };
+        for (request_id, entry) in (100..).zip(entries) {
+            let proposal = TopologyProposal { request_id, entry };
             Arc::make_mut(&mut members.topology).apply(&proposal).unwrap();
         }
-        assert!(members.is_alone());
         admission.set_members(members);
-        assert_eq!(admission.check_acceptor(&peer(2, Some(2))), Err(PeerRefusal::Password));
+        let mut config = Config::clone(&(admission.config)());
+        settings(&mut config);
+        BusAdmission { config: Box::new(move || config.clone().into()), ..admission }
+    }
+
+    /// The entries that give node 1 all slots, and record that a command has set its password.
+    fn slots_and_password() -> Vec<TopologyEntry> {
+        let slots = (0..).map_while(eagle_shard::slot::SlotId::new).collect();
+        let users = vec![("default".to_owned(), Some("user default on >pw".to_owned()))];
+        vec![
+            TopologyEntry::SlotAssign { slots, from: None, to: Some(id(1)) },
+            TopologyEntry::SetUsers { base_version: 0, users, is_configured: false },
+        ]
+    }
+
+    fn forget_others() -> Vec<TopologyEntry> {
+        [2, 3].map(|node| TopologyEntry::NodeForget { node: id(node) }).into()
+    }
+
+    fn stranger(user: &str, password: &str) -> PeerCredentials {
+        let login = Some(PlainLogin::new(user.as_bytes(), password.as_bytes()));
+        PeerCredentials { login, ..peer(9, Some(9)) }
+    }
+
+    #[test]
+    fn a_lone_node_trusts_a_removed_one_or_a_revoked_password_only_as_a_rival() {
+        // In a cluster, it would join that node if its seeds still name it. The primary of a
+        // failover group joins nobody, and must notice that the others run again.
+        let entries = [forget_others(), slots_and_password()].concat();
+        let in_cluster = changed(&[1], entries.clone(), |_| ());
+        let in_group = changed(&[1], entries, |it| it.cluster.failover_group = "main".into());
+        for acceptor in [peer(2, Some(2)), stranger("default", "old")] {
+            assert_eq!(in_cluster.check_acceptor(&acceptor), Err(PeerRefusal::Password));
+            assert_eq!(in_group.check_acceptor(&acceptor), Ok(()));
+        }
+        // No command has changed the user that `masteruser` names.
+        for acceptor in [stranger("default", "pw"), stranger("other", "old")] {
+            assert_eq!(in_cluster.check_acceptor(&acceptor), Ok(()));
+        }
+    }
+
+    #[test]
+    fn unconfirmed_users_neither_admit_a_node_nor_revoke_a_password() {
+        // The password in the configuration may be newer than the stored users.
+        let confirmed = changed(&[1, 2, 3], slots_and_password(), |_| ());
+        let (known, other) = (stranger("default", "pw"), stranger("default", "other"));
+        assert!(confirmed.admits_without_key(&known) && confirmed.check_acceptor(&other).is_err());
+        assert_eq!(confirmed.users_version(), Some(1));
+        let behind = BusAdmission { are_users_confirmed: Box::new(|| false), ..confirmed };
+        assert!(!behind.admits_without_key(&known) && behind.check_acceptor(&other).is_ok());
+        assert_eq!(admission("3".parse().unwrap(), &[1]).users_version(), None);
     }
 
     #[test]

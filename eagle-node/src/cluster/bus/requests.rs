@@ -23,7 +23,7 @@ const UNCONFIRMED: &str = "CLUSTERDOWN The node has no leader, or has not caught
 pub(super) async fn respond(
     bus: &BusOptions,
     connection: &mut BusConnection,
-    request: ClusterRequest,
+    mut request: ClusterRequest,
     mut access: PeerAccess,
     events: &Sender<ControlEvent>,
 ) -> io::Result<ClusterResponse> {
@@ -35,6 +35,11 @@ pub(super) async fn respond(
         && !bus.admission.admits_without_key(&connection.credentials)
     {
         access = PeerAccess::Unconfirmed;
+    }
+    if let ClusterRequest::Join(proposal) = &mut request
+        && let TopologyEntry::NodeJoin { users_version, .. } = &mut proposal.entry
+    {
+        *users_version = bus.admission.users_version();
     }
     let mut response = match (access, &request) {
         (PeerAccess::Full, _) | (_, ClusterRequest::Identify) => {

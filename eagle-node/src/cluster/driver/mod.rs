@@ -227,7 +227,7 @@ impl ClusterHandle {
             open_control_plane(&config, port, incarnation, shared.features.version())?;
         let former_group = control_plane.identity.former_group;
         let has_left = control_plane.identity.has_left_cluster || former_group.is_some();
-        let bus = setup::member_bus_options(shared, control_plane.id(), &store.node_key)?;
+        let bus = setup::member_bus_options(shared, clock, control_plane.id(), &store.node_key)?;
         let listeners = listener::listen(&config, port)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
         let mut cluster_thread = ClusterThread {
@@ -359,9 +359,8 @@ struct ClusterThread {
     is_port_local: bool,
     /// It accepts other hosts without a secret or password.
     is_unprotected: bool,
-    /// What the cluster port knows: the cluster ID, the applied index, and whether the users are
-    /// confirmed.
-    members_version: Option<(u64, u64, bool)>,
+    /// What the cluster port knows: the cluster ID and the applied index.
+    members_version: Option<(u64, u64)>,
     position_recorder: Option<Arc<PositionRecorder>>,
     ticks: u64,
     has_stopped: bool,
@@ -499,12 +498,11 @@ impl ClusterThread {
 
     /// Passes a change of the members to the cluster port.
     fn publish_members(&mut self) {
-        let (control_plane, is_confirmed) = (&self.control_plane, self.users.is_confirmed());
-        let member = control_plane.raft_member();
-        let version = (control_plane.cluster_id(), member.applied_index(), is_confirmed);
+        let (control_plane, member) = (&self.control_plane, self.control_plane.raft_member());
+        let version = (control_plane.cluster_id(), member.applied_index());
         if self.members_version.replace(version) != Some(version) {
             let key = Arc::clone(&self.store.node_key);
-            let members = KnownMembers::new(&control_plane.identity, key, member, is_confirmed);
+            let members = KnownMembers::new(&control_plane.identity, key, member);
             self.bus.admission.set_members(members);
         }
     }
@@ -637,8 +635,8 @@ impl ClusterThread {
                         tracing::error!(
                             "{reason}. This node takes no part in its cluster until that succeeds"
                         );
-                        self.publish_view(false);
                     }
+                    self.publish_view(false);
                     tokio::time::sleep(WRITE_RETRY_DELAY).await;
                 }
             }
@@ -674,8 +672,12 @@ impl ClusterThread {
         // The users come first, so that a new primary has them when it learns of its election.
         self.sync_users();
         self.publish_members();
-        view.raft.leader = view.raft.leader.filter(|_| is_active);
-        view.raft.lease_requested_us = self.lease.renew(self.control_plane.last_lease_tick());
+        view.raft.leader = view.raft.leader.filter(|_| is_active && !self.users.is_behind());
+        let requested_us = self.lease.renew(self.control_plane.last_lease_tick());
+        // A replica's requests only confirm its users, which need not wake the cores.
+        if view.topology.group_of(view.me).is_some_and(|group| group.primary == view.me) {
+            view.raft.lease_requested_us = requested_us;
+        }
         view.raft.is_reopening_slots = self.is_reopening_slots();
         let known = self.shared.cluster.view();
         let is_same = known.as_ref().is_some_and(|known| {

@@ -21,6 +21,7 @@ use crate::{
     },
     config::Config,
     os::{
+        clock::NodeClock,
         start_error::StartError,
         tls::loaded::{self, LoadedTls},
     },
@@ -57,7 +58,7 @@ pub(crate) fn bus_options(config: &Config) -> Result<BusOptions, StartError> {
     Ok(BusOptions {
         node_id: SharedNodeId::new(None),
         identity: Arc::new(ProcessIdentity::new(&config.cluster.deployment_name)),
-        admission: Arc::new(BusAdmission::new(move || Arc::clone(&fixed))),
+        admission: Arc::new(BusAdmission::new(move || Arc::clone(&fixed), || false)),
         denied_nodes: Arc::default(),
         addresses: AddressBook::default(),
         traffic: Arc::default(),
@@ -68,14 +69,16 @@ pub(crate) fn bus_options(config: &Config) -> Result<BusOptions, StartError> {
 /// get the key for their logins.
 pub(super) fn member_bus_options(
     shared: &Arc<SharedState>,
+    clock: NodeClock,
     node: NodeId,
     key: &Arc<NodeKey>,
 ) -> Result<BusOptions, StartError> {
     shared.cluster.node_key.get_or_init(|| Arc::clone(key));
-    let source = Arc::clone(shared);
+    let (source, state) = (Arc::clone(shared), Arc::clone(shared));
+    let are_users_confirmed = move || state.cluster.are_users_confirmed(clock.mono_us());
     Ok(BusOptions {
         node_id: SharedNodeId::new(Some(node)),
-        admission: Arc::new(BusAdmission::new(move || source.config().1)),
+        admission: Arc::new(BusAdmission::new(move || source.config().1, are_users_confirmed)),
         traffic: Arc::clone(&shared.cluster.traffic),
         ..bus_options(&shared.config().1)?
     })

@@ -1,12 +1,14 @@
 //! Keeps the node's users in step with the shared ones, and detects when they may be outdated.
 //!
-//! A change is acknowledged without a node that does not respond in time. So after its start, a
-//! join, a stall or the loss of its leader, a node's users are *unconfirmed*, until it has applied
-//! the result of a later Raft ReadIndex. [`crate::acl::login`] has the consequences for clients.
+//! A change is acknowledged without a node no sooner than [`PROPAGATION_TIMEOUT_MS`] after its
+//! commit. A node that has applied the result of a Raft ReadIndex has each change that was
+//! committed before it sent the request. So its users are *confirmed* for that long, counted from
+//! the request, and each node keeps sending such requests. Nothing else confirms them, because a
+//! heartbeat may have been delayed. [`crate::acl::login`] has the consequences for clients.
 
 use std::convert::Infallible;
 
-use super::{ClusterThread, HEARTBEAT_TICKS};
+use super::ClusterThread;
 use crate::{
     acl::{Acl, login::LateChange},
     cluster::{
@@ -18,10 +20,10 @@ use crate::{
     topology::{Topology, TopologyProposal},
 };
 
-/// A pause of the cluster thread during which a change may have timed out, in microseconds.
-const STALL_US: u64 = PROPAGATION_TIMEOUT_MS * 750;
-/// How long a partition may go unnoticed, in microseconds. A leader needs two election timeouts.
-const DETECTION_US: u64 = 2_000_000;
+/// How long a ReadIndex confirms the users, in microseconds, with a margin for clock drift.
+const CONFIRMATION_US: u64 = PROPAGATION_TIMEOUT_MS * 900;
+/// Maximum ticks between those requests. The rest of that period is left for the round trip.
+const REQUEST_TICKS_MAX: u64 = 3;
 
 /// See the [module](self).
 #[derive(Debug, Default)]
@@ -29,26 +31,55 @@ pub(super) struct UserSync {
     sharing: UserSharing,
     /// The last proposal to share this node's configured users.
     offer: Option<TopologyProposal>,
-    /// The cluster ID and the monotonic time at the last update.
+    /// The cluster ID at the last update.
     cluster_id: Option<u64>,
-    updated_us: u64,
-    /// Since when the users may be outdated, while they are unconfirmed.
-    outdated_since_us: Option<u64>,
-    /// The first tick whose ReadIndex confirms them. `None`: the first one in this cluster does.
-    confirming_tick: Option<u64>,
+    confirmation: UserConfirmation,
+}
+
+/// How current the users are. The times are in monotonic microseconds.
+#[derive(Debug, Default)]
+struct UserConfirmation {
+    /// No change can have been acknowledged without this node before this time.
+    until_us: u64,
+    /// A replica's offset when its users had been unconfirmed for `cluster-node-timeout`.
+    offset_at_timeout: Option<u64>,
+    /// It has received writes since then. Its primary reaches a majority, which can revoke a login,
+    /// so this is more than an election or an outage.
+    is_behind: bool,
+}
+
+impl UserConfirmation {
+    /// Records that the users have all changes that were committed before this time.
+    fn renew(&mut self, requested_us: u64) {
+        self.until_us = requested_us + CONFIRMATION_US;
+    }
+
+    /// `Some` if a change that arrives now may have been acknowledged already.
+    fn late_change(&self, now_us: u64) -> Option<LateChange> {
+        let change = LateChange { outdated_since_us: self.until_us, learned_us: now_us };
+        (now_us >= self.until_us).then_some(change)
+    }
+
+    /// Updates [`Self::is_behind`]. `offset` is `None` unless the node is a replica.
+    fn observe_offset(&mut self, offset: Option<u64>, timeout_us: u64, now_us: u64) {
+        let offset = offset.filter(|_| now_us.saturating_sub(self.until_us) > timeout_us);
+        self.offset_at_timeout = offset.and(self.offset_at_timeout).or(offset);
+        self.is_behind = self.offset_at_timeout != offset;
+    }
 }
 
 impl UserSync {
     pub(super) fn new(shared: &SharedState) -> Self {
         if shared.config().1.cluster.shares_users() {
             set_provisional(shared, true);
+            shared.cluster.confirm_users_until(0);
         }
         Self::default()
     }
 
-    /// Whether the node's users are not shared, or are known to be current.
-    pub(super) fn is_confirmed(&self) -> bool {
-        self.outdated_since_us.is_none()
+    /// Whether the node is a replica that gets its primary's writes, but no changes of users.
+    pub(super) fn is_behind(&self) -> bool {
+        self.confirmation.is_behind
     }
 }
 
@@ -64,28 +95,44 @@ impl ClusterThread {
             is_provisional = true;
             set_provisional(&self.shared, true);
         }
-        let (users, member) = (&mut self.users, self.control_plane.raft_member());
-        let (now_us, cluster_id) = (self.clock.mono_us(), self.control_plane.cluster_id());
-        let last_us = std::mem::replace(&mut users.updated_us, now_us);
-        if users.cluster_id.replace(cluster_id) != Some(cluster_id) || is_provisional {
-            (users.outdated_since_us, users.confirming_tick) = (Some(0), None);
-        } else if now_us.saturating_sub(last_us) > STALL_US || !member.has_live_leader() {
-            users.outdated_since_us.get_or_insert(last_us.saturating_sub(DETECTION_US));
-            users.confirming_tick = Some(member.now_tick() + 1);
+        let (users, cluster_id) = (&mut self.users, self.control_plane.cluster_id());
+        if users.cluster_id.replace(cluster_id) != Some(cluster_id) {
+            users.confirmation = UserConfirmation::default();
         }
-        let late = |outdated_since_us| LateChange { outdated_since_us, learned_us: now_us };
-        users.sharing.adopt(&self.shared, member.topology(), users.outdated_since_us.map(late));
-        if !member.is_caught_up() || self.control_plane.last_lease_tick() < users.confirming_tick {
-            return;
+        let now_us = self.clock.mono_us();
+        let late_change = users.confirmation.late_change(now_us);
+        users.sharing.adopt(&self.shared, self.control_plane.topology(), late_change);
+
+        let is_ready = !is_provisional || self.has_shared_users(&config);
+        let requested_us = self.last_read_index_us(now_us).filter(|_| is_ready);
+        let confirmation = &mut self.users.confirmation;
+        if let Some(requested_us) = requested_us {
+            confirmation.renew(requested_us);
         }
-        if is_provisional {
-            if !self.has_shared_users(&config) {
-                return;
-            }
-            set_provisional(&self.shared, false);
+        self.shared.cluster.confirm_users_until(confirmation.until_us);
+        let offset = (!config.replica.primary.is_empty()).then(|| self.shared.replicas.offset());
+        let timeout_us = config.failover_timeout_ms().saturating_mul(1000);
+        confirmation.observe_offset(offset, timeout_us, now_us);
+        let awaits_confirmation = is_provisional && requested_us.is_none();
+        let must_be_provisional = awaits_confirmation || confirmation.is_behind;
+        if is_provisional != must_be_provisional {
+            set_provisional(&self.shared, must_be_provisional);
             self.handover.wake_cores();
         }
-        (self.users.outdated_since_us, self.users.confirming_tick) = (None, None);
+    }
+
+    /// When the node sent the last ReadIndex request whose result it has applied.
+    fn last_read_index_us(&mut self, now_us: u64) -> Option<u64> {
+        let member = &mut self.control_plane.raft_member;
+        // The Raft member is that of the old cluster until a join is stored.
+        if !member.is_caught_up() || !self.control_plane.local_writes.is_empty() {
+            return None;
+        }
+        // Nothing is committed without the only voter.
+        if member.is_sole_voter() && member.has_live_leader() {
+            return Some(now_us);
+        }
+        self.lease.request_time_us(member.last_lease_tick()?)
     }
 
     /// Whether the topology is the one with this node's users. A new or restored node is first the
@@ -124,16 +171,12 @@ impl ClusterThread {
         control_plane.persist_identity();
     }
 
-    /// Sends a ReadIndex request, if the users await one, or to renew the lease that a primary
-    /// without replicas needs for them.
+    /// Sends a ReadIndex request, if one is due. It also renews the lease that a primary without
+    /// replicas needs for the users.
     pub(super) fn request_user_confirmation(&mut self) {
         let (_, config) = self.shared.config();
-        let interval = (config.failover_timeout_ms() / TICK_MS / 10).clamp(1, HEARTBEAT_TICKS);
-        let is_due = self.users.confirming_tick.is_some()
-            || config.cluster.is_enabled
-                && config.cluster.shares_users()
-                && !self.has_replicated_group()
-                && self.ticks.is_multiple_of(interval);
+        let interval = (config.failover_timeout_ms() / TICK_MS / 10).clamp(1, REQUEST_TICKS_MAX);
+        let is_due = config.cluster.shares_users() && self.ticks.is_multiple_of(interval);
         let member = &mut self.control_plane.raft_member;
         if is_due && member.is_caught_up() && member.has_live_leader() {
             member.request_lease();
@@ -159,4 +202,40 @@ fn set_provisional(shared: &SharedState, is_provisional: bool) {
         acl.set_provisional(is_provisional);
         Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND_US: u64 = 1_000_000;
+
+    #[test]
+    fn a_change_is_late_once_it_may_have_been_acknowledged_without_the_node() {
+        // Only the time of the request counts, however recently a slow link has delivered its
+        // response. The change was committed after it.
+        let (mut confirmation, requested_us) = (UserConfirmation::default(), 10 * SECOND_US);
+        assert_eq!(confirmation.late_change(5).map(|it| it.outdated_since_us), Some(0));
+        confirmation.renew(requested_us);
+        assert_eq!(confirmation.late_change(requested_us + SECOND_US / 2), None);
+        let acknowledged_us = requested_us + PROPAGATION_TIMEOUT_MS * 1000;
+        let change = confirmation.late_change(acknowledged_us).unwrap();
+        assert!((requested_us..acknowledged_us).contains(&change.outdated_since_us));
+    }
+
+    #[test]
+    fn a_replica_is_behind_only_if_it_gets_writes_after_the_timeout() {
+        // It serves during an election, and its old data while it has no primary.
+        let mut confirmation = UserConfirmation::default();
+        let mut is_behind = |requested_s: u64, offset, now_s: u64| {
+            confirmation.renew(requested_s * SECOND_US);
+            confirmation.observe_offset(offset, 5 * SECOND_US, now_s * SECOND_US);
+            confirmation.is_behind
+        };
+        assert!(!is_behind(0, Some(10), 2) && !is_behind(0, Some(20), 4));
+        assert!(!is_behind(0, Some(30), 7) && !is_behind(0, Some(30), 60));
+        assert!(is_behind(0, Some(40), 61) && is_behind(0, Some(40), 62));
+        assert!(!is_behind(62, Some(50), 63), "it has caught up");
+        assert!(!is_behind(62, None, 100), "a primary has its lease instead");
+    }
 }

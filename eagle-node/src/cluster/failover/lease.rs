@@ -106,9 +106,14 @@ impl PrimaryLease {
     /// Renews the lease, given the tick of the last answered request. Returns the start of the
     /// lease, or 0 if no request was answered.
     pub fn renew(&mut self, answered_tick: Option<u64>) -> u64 {
-        let request_time = self.request_times.iter().find(|(tick, _)| Some(*tick) == answered_tick);
-        self.lease_start_us = request_time.map_or(self.lease_start_us, |(_, us)| *us);
+        let request_time_us = answered_tick.and_then(|tick| self.request_time_us(tick));
+        self.lease_start_us = request_time_us.unwrap_or(self.lease_start_us);
         self.lease_start_us
+    }
+
+    /// The time recorded for a tick, unless that is long ago.
+    pub(crate) fn request_time_us(&self, tick: u64) -> Option<u64> {
+        self.request_times.iter().find(|(known, _)| *known == tick).map(|(_, us)| *us)
     }
 }
 

@@ -41,6 +41,8 @@ pub struct ClusterState {
     /// The epoch of the last election after which this node has confirmed that all its replicas are
     /// in sync.
     confirmed_epoch: AtomicU64,
+    /// See [`Self::are_users_confirmed`].
+    users_confirmed_until_us: AtomicU64,
     /// The state of atomic slot migrations.
     pub migrations: SlotMigrations,
     /// A [`failover_group::GroupService`].
@@ -178,6 +180,7 @@ impl Default for ClusterState {
             proposal,
             proposal_waker,
             confirmed_epoch,
+            users_confirmed_until_us: AtomicU64::new(u64::MAX),
             migrations,
             group_service: AtomicU8::new(0),
             observers: RcuCell::new(Vec::new()),
@@ -186,6 +189,16 @@ impl Default for ClusterState {
 }
 
 impl ClusterState {
+    /// Whether the configuration has each change of the shared users that may have been
+    /// acknowledged by this monotonic time. Users that are not shared are always confirmed.
+    pub(crate) fn are_users_confirmed(&self, now_us: u64) -> bool {
+        now_us < self.users_confirmed_until_us.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn confirm_users_until(&self, until_us: u64) {
+        self.users_confirmed_until_us.store(until_us, Ordering::Release);
+    }
+
     /// The current view. `None` if the node is not in a cluster.
     #[must_use]
     pub fn view(&self) -> Option<Arc<ClusterView>> {

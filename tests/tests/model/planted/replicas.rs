@@ -208,8 +208,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "the lease begins with the answer",
         file: "eagle-node/src/cluster/failover/lease.rs",
-        original: "request_time.map_or(self.lease_start_us, |(_, us)| *us)",
-        mutated: "request_time.filter(|(_, us)| *us > self.lease_start_us)
+        original: "request_time_us.unwrap_or(self.lease_start_us)",
+        mutated: "request_time_us.filter(|us| *us > self.lease_start_us)
                    .and(self.request_times.back())
                    .map_or(self.lease_start_us, |(_, us)| *us)",
         found_by: FAULTS,

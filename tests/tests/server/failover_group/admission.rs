@@ -151,7 +151,7 @@ fn a_node_that_is_behind_takes_no_change_for_a_password_that_may_be_old() {
 fn the_secret_is_added_and_changed_node_by_node() {
     let mut group = form("--requirepass pw", "AUTH default pw");
     for node in 0..3 {
-        assert_eq!(group.call(node, "CONFIG SET cluster-secret first"), "OK");
+        group.wait_for_reply(node, "CONFIG SET cluster-secret first", "OK");
         assert_eq!(group.on_primary(&format!("SET added {node}")).1, "OK");
     }
     group.secret = "first";

@@ -99,6 +99,20 @@ fn a_node_that_has_not_caught_up_serves_operators_but_no_data_or_users() {
 }
 
 #[test]
+fn a_replica_without_a_majority_serves_reads_but_sets_no_secret() {
+    // The others may have deleted the client's user.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    let (primary, _) = group.on_primary("SET key value");
+    let [replica, other] = [1, 2].map(|distance| (primary + distance) % 3);
+    group.wait_for_reply(replica, "GET key", "value");
+    [primary, other].into_iter().for_each(|node| group.signal(node, "STOP"));
+    group.wait_for_reply(replica, "CONFIG SET masterauth own", "has not caught up");
+    assert_eq!(group.call(replica, "GET key"), "value");
+    [primary, other].into_iter().for_each(|node| group.signal(node, "CONT"));
+    group.wait_for_reply(replica, "CONFIG SET masterauth own", "OK");
+}
+
+#[test]
 fn the_configured_users_of_the_primary_reach_nodes_that_lack_them() {
     // A node keeps its own definition of a user, until a command changes it for all.
     let mut group = TestGroup::new(&LONG_TIMEOUT, None);
