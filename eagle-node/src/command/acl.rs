@@ -411,7 +411,10 @@ fn describe_entry(entry: &AclLogEntry, now_ms: u64, reply: &mut Reply<'_>) {
 #[cfg(test)]
 mod tests {
     use super::super::test_node::{TestClient, TestNode};
-    use crate::config::Config;
+    use crate::{
+        acl::{Acl, login::LateChange},
+        config::Config,
+    };
 
     const DENIED: &str = "-NOPERM User u has no permissions to run the 'get' command\r\n";
 
@@ -419,6 +422,69 @@ mod tests {
         for (request, reply) in requests {
             assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
+    }
+
+    /// Changes users as the cluster thread does. Their names are deleted or set to these rules.
+    fn adopt_users(fixture: &mut TestNode, users: &[(&str, &str)], is_late: bool) {
+        fixture.advance(1);
+        let late = LateChange { outdated_since_us: 0, learned_us: fixture.now.mono_us };
+        let changed = fixture.cores[0].shared().change_config(|config| {
+            let mut acl = Acl::clone(&config.acl);
+            for (name, rules) in users {
+                let (line, name) = (format!("user {name} {rules}"), name.as_bytes());
+                if *rules == "deleted" {
+                    acl = acl.without_users(&[name]).0;
+                } else {
+                    acl.replace_user(name, line.as_bytes(), is_late.then_some(late)).unwrap();
+                }
+            }
+            Ok::<_, ()>(Config { acl: acl.into(), ..config.clone() })
+        });
+        assert!(changed.is_ok());
+        fixture.tick();
+    }
+
+    fn node_with_shared_users() -> TestNode {
+        let settings: [(&[u8], &[u8]); 2] =
+            [(b"cluster-share-users", b"yes"), (b"tls-auth-clients-user", b"URI")];
+        TestNode::clustered(1, &settings)
+    }
+
+    #[test]
+    fn a_late_change_closes_a_client_whose_certificate_names_another_user() {
+        // It must not become the new user, and keep the monitor of the old one.
+        for old in ["deleted", "off", "on +@all"] {
+            let mut fixture = node_with_shared_users();
+            adopt_users(&mut fixture, &[("old", "on +@all"), ("other", "on >pw +ping")], false);
+            let [monitor, other] = [(); 2].map(|()| fixture.connect_with_uris(0, &["new", "old"]));
+            assert_replies(&mut fixture, monitor, &[("MONITOR", "+OK")]);
+            assert_replies(&mut fixture, other, &[("AUTH other pw", "+OK")]);
+            adopt_users(&mut fixture, &[("new", "on +ping"), ("old", old)], true);
+            assert!(fixture.is_closed(monitor) && !fixture.is_closed(other), "{old}");
+        }
+    }
+
+    #[test]
+    fn a_late_change_is_compared_with_a_certificate_only_once() {
+        // As in Redis, a client stays logged in when its user is disabled later.
+        let mut fixture = node_with_shared_users();
+        adopt_users(&mut fixture, &[("first", "on +@all")], false);
+        let client = fixture.connect_with_uris(0, &["first", "second"]);
+        adopt_users(&mut fixture, &[("second", "on +@all")], true);
+        adopt_users(&mut fixture, &[("first", "off +@all")], false);
+        assert_replies(&mut fixture, client, &[("ACL WHOAMI", "$5\r\nfirst")]);
+    }
+
+    #[test]
+    fn a_secret_is_set_only_while_the_users_are_confirmed() {
+        // Other directives may be needed during an outage.
+        let mut fixture = node_with_shared_users();
+        let client = fixture.connect(0);
+        fixture.cores[0].shared().cluster.confirm_users_until(fixture.now.mono_us + 1_000);
+        assert_replies(&mut fixture, client, &[("CONFIG SET masterauth first", "+OK")]);
+        fixture.advance(1);
+        assert!(fixture.call(client, "CONFIG SET primaryauth second").contains("not caught up"));
+        assert_replies(&mut fixture, client, &[("CONFIG SET timeout 5", "+OK")]);
     }
 
     #[test]

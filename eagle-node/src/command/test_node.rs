@@ -13,6 +13,7 @@ use eagle_shard::{
 };
 
 use crate::{
+    acl::login::CertificateNames,
     config::Config,
     core::{
         Core, CoreConfig,
@@ -116,6 +117,14 @@ impl TestNode {
             core,
             PeerAddr::Tcp { remote: SocketAddr::from(([127, 0, 0, 1], 60_000)), local },
         )
+    }
+
+    /// Connects a client whose certificate has these URIs.
+    pub(super) fn connect_with_uris(&mut self, core: usize, uris: &[&str]) -> TestClient {
+        let uris = uris.iter().map(|uri| uri.as_bytes().to_vec()).collect();
+        let (client, names) = (self.connect(core), &CertificateNames { common_name: None, uris });
+        self.step(core, CoreEvent::CertificateVerified { conn: client.conn, names });
+        client
     }
 
     /// Connects as one of the node's own threads.

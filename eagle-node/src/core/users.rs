@@ -30,13 +30,13 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let acl = core.config.acl.clone();
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
-        if !session.is_in_transaction() {
-            repeat_certificate_login(session, &core.config, before);
-        }
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
-        } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
+        } else if !session.refresh_user(&acl)
+            || !session.may_keep_subscriptions()
+            || has_missed_certificate_user(session, &core.config, before)
+        {
             let is_executing =
                 session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
             to_close.push((session.conn, is_executing));
@@ -50,21 +50,18 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
 }
 
-/// Changes the user of a client whose certificate names one that the node has just learned of,
-/// and should have known when the client connected.
-fn repeat_certificate_login(session: &mut Session, config: &Config, before: &acl::Acl) {
-    let Some(names) = session.access.certificate_names.clone() else { return };
+/// Whether a client's certificate names another user, which the node has just learned of and should
+/// have known when the client connected. Such a client must connect again: a change of its user
+/// would leave it with what it has started as the old one, such as `MONITOR`.
+fn has_missed_certificate_user(session: &Session, config: &Config, before: &acl::Acl) -> bool {
+    let Some(names) = &session.access.certificate_names else { return false };
+    let Some(Ok(user)) = config.acl.find_certificate_user(names, config.tls.user_field) else {
+        return false;
+    };
     let connected_us = session.activity.created_us;
-    if let Some(Ok(user)) = config.acl.find_certificate_user(&names, config.tls.user_field)
-        && let Some(change) = user.late_change
+    user.late_change.is_some_and(|it| it.outdated_since_us <= connected_us)
         && before.user(user.name()).is_none_or(|known| known.late_change != user.late_change)
-        && (change.outdated_since_us..=change.learned_us).contains(&connected_us)
         && (user.name() != session.user.name() || !session.is_authenticated())
-    {
-        session.log_in(user);
-        session.access.login = Some(LoginRecord::by_certificate(connected_us).into());
-        session.access.certificate_names = Some(names);
-    }
 }
 
 /// Checks a command of a provisional user ([`acl::login`]). Returns `Some` if it waits until the

@@ -162,7 +162,7 @@ fn a_certificate_logs_in_on_the_ports_of_a_group() {
     }
     assert!(call(admin, "ACL LOG").starts_with("count 3 reason tls-cert "));
 
-    // A new node gets the users only after the client has connected.
+    // A new node gets the users only after the client has connected, which must then reconnect.
     let (seed, port) = (&group.nodes[0].process, free_port());
     let commands = ["AUTH secret", "CONFIG GET cluster-port"];
     let mut conn = RawClient::connect(seed.address());
@@ -178,5 +178,6 @@ fn a_certificate_logs_in_on_the_ports_of_a_group() {
     let mut early = connect(port, &app);
     assert_eq!(request(&mut early, "ACL WHOAMI"), NO_LOGIN);
     seed.signal("CONT");
-    wait_until("it is logged in", || request(&mut early, "ACL WHOAMI") == "app");
+    assert!(BufReader::new(early).lines().all(|line| line.is_err()));
+    assert_eq!(request(&mut connect(port, &app), "ACL WHOAMI"), "app");
 }
