@@ -146,10 +146,11 @@ fn name_constraints_apply_through_the_ca_file() {
 #[test]
 #[ignore = "needs redis-cli and openssl"]
 fn an_intermediate_is_trusted_until_its_expired_root_is_in_the_folder() {
-    // Redis would need the root. The log names the certificate at fault.
+    // Redis would need the root. The log names the certificate at fault. The folder also has the
+    // link that `openssl rehash` leaves of a deleted CA.
     let files = CertificateFiles::new(&format!(
         "{FUNCTIONS}root; leaves; top a; sub b a; sign client b FALSE; redate a a 2020; trusted b
-         mkdir folder; cp a.crt folder"
+         mkdir folder; cp a.crt folder; ln -s deleted.crt folder/1234abcd.0"
     ));
     let (server, port) = files.start(&eagledb_path(), "TLSv1.2");
     assert!(files.is_served(port), "{}", server.log());
