@@ -569,8 +569,10 @@ impl Core {
     ) {
         let Some(transaction) = &mut session.transaction else { return };
         let writes = transaction.contents.write_command.is_some();
+        // One that has begun on a replica has written nothing.
+        let may_have_written = writes && transaction.started_on_primary;
         let is_open = session.close_state != CloseState::Closed && !session.is_internal();
-        if writes && is_open && self.is_demoted() {
+        if may_have_written && is_open && self.is_demoted() {
             session.close_state = CloseState::Immediate;
             self.sessions.mark_for_flush(session.conn);
         }

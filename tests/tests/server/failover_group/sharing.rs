@@ -64,6 +64,17 @@ fn users_and_scripts_survive_a_failover_a_restart_and_a_lost_disk() {
 }
 
 #[test]
+fn a_replica_replies_to_commands_that_lock_its_keys() {
+    // They count as possible writes. A monitor makes a script lock its keys.
+    let group = TestGroup::formed(&[]);
+    let replica = (group.wait_for_replicas(2) + 1) % 3;
+    assert_eq!(group.call(replica, "SCRIPT FLUSH"), "OK");
+    let mut monitor = group.connect(replica);
+    assert_eq!(monitor.text("MONITOR"), "OK");
+    assert_eq!(group.call(replica, "EVAL return(redis.call('ECHO','a')) 0"), "a");
+}
+
+#[test]
 fn a_node_that_has_not_caught_up_serves_operators_but_no_data_or_users() {
     // Node 2 misses a change and restarts without a majority. Only the valid login outlasts that.
     let mut group = TestGroup::formed(&LONG_TIMEOUT);
