@@ -41,7 +41,7 @@ const OVERSIZED_BYTES_MIN: usize = 1 << 20;
 /// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
 /// The error for a write on a replica, also if the server became one while it waited.
-pub(crate) const READ_ONLY_REPLICA: &str = "READONLY You can't write against a read only replica.";
+pub(crate) const READ_ONLY_REPLICA: &str = WriteRefusal::Replica.line();
 
 impl ShardEngine {
     /// Decides whether a command runs on this shard, and frees memory for it.
@@ -57,6 +57,17 @@ impl ShardEngine {
         {
             self.transactions.has_refused_write |= spec.writes() && self.gate.has_failed();
             return Admission::Refused(reason);
+        }
+        // The role may have changed while it waited, or was on its way here. No replica would get
+        // the write, and nothing would hold its reply back.
+        let replica = &self.config.replica;
+        if spec.writes()
+            && !replica.primary.is_empty()
+            && replica.is_read_only
+            && scope.may_wait()
+            && !source.is_replayed()
+        {
+            return Admission::Refused(WriteRefusal::Replica);
         }
         if spec.flags.contains(CommandFlags::DENYOOM) {
             match self.admit_write(context.args.bytes_len(), source) {

@@ -49,11 +49,13 @@ pub enum WriteRefusal {
     Aborted,
     /// A pool was deleted or replaced, so the next start would not find the write.
     PoolUnlinked,
+    /// The server has become a replica since it accepted the command.
+    Replica,
 }
 
 impl WriteRefusal {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Memory,
         Self::Cgroup,
         Self::Ids,
@@ -65,11 +67,12 @@ impl WriteRefusal {
         Self::DiskError,
         Self::Aborted,
         Self::PoolUnlinked,
+        Self::Replica,
     ];
 
     /// The error line for clients.
     #[must_use]
-    pub fn line(self) -> &'static str {
+    pub const fn line(self) -> &'static str {
         match self {
             Self::Memory => OUT_OF_MEMORY,
             Self::Cgroup => {
@@ -101,6 +104,7 @@ impl WriteRefusal {
                 "MISCONF A pool was deleted or replaced while the server was running. Writes are \
                  refused. See its log."
             }
+            Self::Replica => "READONLY You can't write against a read only replica.",
             Self::Aborted => {
                 "MISCONF A transaction did not fit on the disk. The server restarts to drop it. \
                  Try again soon."

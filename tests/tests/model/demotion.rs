@@ -1,4 +1,4 @@
-//! Tests a primary that is demoted while a full sync begins, or a script runs.
+//! Tests a primary that is demoted while a full sync begins, or a command runs.
 
 use std::{
     convert::Infallible,
@@ -70,21 +70,48 @@ fn the_cut_starts_a_stream_only_if_the_replica_still_waits() {
     }
 }
 
+/// A node with two cores whose replies wait for replicas, and a key of core 0.
+fn primary_of_group() -> (SimNode, String) {
+    let params =
+        SimParams { seed: 1, cores: 2, credit: 8, ring: 4, is_durable: false, delay_max: 0 };
+    let mut config = Config::default();
+    config.cluster.failover_group = "group".into();
+    let mut sim = SimNode::with_config(params, config);
+    start_stream(&mut sim);
+    sim.enable_replica_gate();
+    let mut keys = (0..100).map(|number| format!("k{number}"));
+    let key = keys.find(|key| sim.cores[0].owns_key(key.as_bytes())).expect("one is there");
+    (sim, key)
+}
+
+fn demote(sim: &mut SimNode) {
+    let Ok(()) = sim.cores[0].shared().change_config(|config| {
+        let mut config = config.clone();
+        "10.0.0.2 7000".clone_into(&mut config.replica.primary);
+        Ok::<_, Infallible>(config)
+    });
+    sim.cores.iter_mut().for_each(eagle_node::core::Core::reload_config);
+}
+
+#[test]
+fn a_write_on_its_way_to_a_shard_is_refused_after_a_demotion() {
+    // The client's core has accepted it as a primary. No replica would get it.
+    let (mut sim, key) = primary_of_group();
+    let writer = sim.connect(1);
+    sim.deliver_in_turn(writer, &encode(&[b"SET", key.as_bytes(), b"lost"]));
+    demote(&mut sim);
+    assert!(sim.run_until(5000, |sim| !sim.connection(writer).received.is_empty()));
+    let received = String::from_utf8_lossy(&sim.connection(writer).received);
+    assert!(received.starts_with("-READONLY"), "{received}");
+}
+
 #[test]
 fn a_running_script_shows_no_unreplicated_write_after_a_demotion() {
     // It reads before or after the demotion. From core 1 it is shipped.
     let (read, pause) = ("local v = redis.call('GET', KEYS[1])", "for i = 1, 4e6 do end");
     for (core, steps) in [(1, [read, pause]), (1, [pause, read]), (0, [pause, read])] {
-        let params =
-            SimParams { seed: 1, cores: 2, credit: 8, ring: 4, is_durable: false, delay_max: 0 };
-        let mut config = Config::default();
-        config.cluster.failover_group = "group".into();
-        let mut sim = SimNode::with_config(params, config);
+        let (mut sim, key) = primary_of_group();
         sim.set_shipping();
-        start_stream(&mut sim);
-        sim.enable_replica_gate();
-        let mut keys = (0..100).map(|number| format!("k{number}"));
-        let key = keys.find(|key| sim.cores[0].owns_key(key.as_bytes())).expect("one is there");
         let (writer, reader) = (sim.connect(0), sim.connect(core));
         let script = format!("{} return v", steps.join(" "));
         for (at, args) in
@@ -94,12 +121,7 @@ fn a_running_script_shows_no_unreplicated_write_after_a_demotion() {
             (0..6).for_each(|_| sim.step());
         }
         assert_eq!(sim.cores[core].stats().shipped_transactions, core as u64);
-        let Ok(()) = sim.cores[0].shared().change_config(|config| {
-            let mut config = config.clone();
-            "10.0.0.2 7000".clone_into(&mut config.replica.primary);
-            Ok::<_, Infallible>(config)
-        });
-        sim.cores.iter_mut().for_each(eagle_node::core::Core::reload_config);
+        demote(&mut sim);
         let is_closed = sim.run_until(5000, |sim| sim.connection(reader).closed);
         let received = String::from_utf8_lossy(&sim.connection(reader).received);
         assert!(is_closed && received.is_empty(), "core {core}, {script}: {received}");
