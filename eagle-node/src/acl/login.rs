@@ -10,8 +10,7 @@
 //! - Access that would outlast the connection, through a join or a new secret, is granted only
 //!   before it.
 //! - Until their first confirmation, a node's users are *provisional*: they can inspect and repair
-//!   the node, but use neither data nor users. So are those of a replica that still gets writes
-//!   long after it.
+//!   the node, but use neither data nor users.
 
 use std::sync::{Arc, LazyLock};
 

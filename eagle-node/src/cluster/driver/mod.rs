@@ -635,8 +635,8 @@ impl ClusterThread {
                         tracing::error!(
                             "{reason}. This node takes no part in its cluster until that succeeds"
                         );
+                        self.publish_view(false);
                     }
-                    self.publish_view(false);
                     tokio::time::sleep(WRITE_RETRY_DELAY).await;
                 }
             }
@@ -672,7 +672,7 @@ impl ClusterThread {
         // The users come first, so that a new primary has them when it learns of its election.
         self.sync_users();
         self.publish_members();
-        view.raft.leader = view.raft.leader.filter(|_| is_active && !self.users.is_behind());
+        view.raft.leader = view.raft.leader.filter(|_| is_active);
         let requested_us = self.lease.renew(self.control_plane.last_lease_tick());
         // A replica's requests only confirm its users, which need not wake the cores.
         if view.topology.group_of(view.me).is_some_and(|group| group.primary == view.me) {

@@ -41,11 +41,6 @@ pub(super) struct UserSync {
 struct UserConfirmation {
     /// No change can have been acknowledged without this node before this time.
     until_us: u64,
-    /// A replica's offset when its users had been unconfirmed for `cluster-node-timeout`.
-    offset_at_timeout: Option<u64>,
-    /// It has received writes since then. Its primary reaches a majority, which can revoke a login,
-    /// so this is more than an election or an outage.
-    is_behind: bool,
 }
 
 impl UserConfirmation {
@@ -59,13 +54,6 @@ impl UserConfirmation {
         let change = LateChange { outdated_since_us: self.until_us, learned_us: now_us };
         (now_us >= self.until_us).then_some(change)
     }
-
-    /// Updates [`Self::is_behind`]. `offset` is `None` unless the node is a replica.
-    fn observe_offset(&mut self, offset: Option<u64>, timeout_us: u64, now_us: u64) {
-        let offset = offset.filter(|_| now_us.saturating_sub(self.until_us) > timeout_us);
-        self.offset_at_timeout = offset.and(self.offset_at_timeout).or(offset);
-        self.is_behind = self.offset_at_timeout != offset;
-    }
 }
 
 impl UserSync {
@@ -75,11 +63,6 @@ impl UserSync {
             shared.cluster.confirm_users_until(0);
         }
         Self::default()
-    }
-
-    /// Whether the node is a replica that gets its primary's writes, but no changes of users.
-    pub(super) fn is_behind(&self) -> bool {
-        self.confirmation.is_behind
     }
 }
 
@@ -110,13 +93,8 @@ impl ClusterThread {
             confirmation.renew(requested_us);
         }
         self.shared.cluster.confirm_users_until(confirmation.until_us);
-        let offset = (!config.replica.primary.is_empty()).then(|| self.shared.replicas.offset());
-        let timeout_us = config.failover_timeout_ms().saturating_mul(1000);
-        confirmation.observe_offset(offset, timeout_us, now_us);
-        let awaits_confirmation = is_provisional && requested_us.is_none();
-        let must_be_provisional = awaits_confirmation || confirmation.is_behind;
-        if is_provisional != must_be_provisional {
-            set_provisional(&self.shared, must_be_provisional);
+        if is_provisional && requested_us.is_some() {
+            set_provisional(&self.shared, false);
             self.handover.wake_cores();
         }
     }
@@ -221,21 +199,5 @@ mod tests {
         let acknowledged_us = requested_us + PROPAGATION_TIMEOUT_MS * 1000;
         let change = confirmation.late_change(acknowledged_us).unwrap();
         assert!((requested_us..acknowledged_us).contains(&change.outdated_since_us));
-    }
-
-    #[test]
-    fn a_replica_is_behind_only_if_it_gets_writes_after_the_timeout() {
-        // It serves during an election, and its old data while it has no primary.
-        let mut confirmation = UserConfirmation::default();
-        let mut is_behind = |requested_s: u64, offset, now_s: u64| {
-            confirmation.renew(requested_s * SECOND_US);
-            confirmation.observe_offset(offset, 5 * SECOND_US, now_s * SECOND_US);
-            confirmation.is_behind
-        };
-        assert!(!is_behind(0, Some(10), 2) && !is_behind(0, Some(20), 4));
-        assert!(!is_behind(0, Some(30), 7) && !is_behind(0, Some(30), 60));
-        assert!(is_behind(0, Some(40), 61) && is_behind(0, Some(40), 62));
-        assert!(!is_behind(62, Some(50), 63), "it has caught up");
-        assert!(!is_behind(62, None, 100), "a primary has its lease instead");
     }
 }
