@@ -81,14 +81,27 @@ pub struct CertificateNames {
     pub(crate) uris: Vec<Vec<u8>>,
 }
 
-/// A change of a user that may have been acknowledged before this node knew it. The times are in
-/// monotonic microseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LateChange {
-    /// The node's users were current until then.
-    pub(crate) outdated_since_us: u64,
-    /// Distinguishes it from other changes.
-    pub(crate) learned_us: u64,
+/// The changes of a user that may have been acknowledged before this node knew them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LateChanges {
+    count: u64,
+    /// The node's users were current until then when it learned of the last one. In monotonic
+    /// microseconds.
+    outdated_since_us: u64,
+}
+
+impl LateChanges {
+    /// Adds a change, unless the node has learned of it in time.
+    pub(super) fn with(self, outdated_since_us: Option<u64>) -> Self {
+        let count = self.count + 1;
+        outdated_since_us.map_or(self, |outdated_since_us| Self { count, outdated_since_us })
+    }
+
+    /// Whether a login at this time must be verified against the changes after `seen`. Only the
+    /// time of the last one is kept, so several concern every login.
+    pub(crate) fn concern_login(self, seen: Self, at_us: u64) -> bool {
+        self != seen && (at_us >= self.outdated_since_us || self.count != seen.count + 1)
+    }
 }
 
 impl Acl {
@@ -116,10 +129,9 @@ impl Acl {
         login: impl FnOnce() -> Option<LoginRecord>,
     ) -> Option<&Arc<AclUser>> {
         let current = self.find_same_user(user)?;
-        if let Some(change) = current.late_change
-            && current.late_change != user.late_change
+        if current.late_changes != user.late_changes
             && let Some(login) = login()
-            && login.at_us >= change.outdated_since_us
+            && current.late_changes.concern_login(user.late_changes, login.at_us)
         {
             return login.is_accepted_by(current).then_some(current);
         }
@@ -129,7 +141,7 @@ impl Acl {
     /// Whether a connection's user still exists, and has no late change that may revoke its login.
     pub(crate) fn is_login_current(&self, user: &AclUser) -> bool {
         user.name() == NODE_USER
-            || self.find_same_user(user).is_some_and(|it| it.late_change == user.late_change)
+            || self.find_same_user(user).is_some_and(|it| it.late_changes == user.late_changes)
     }
 
     /// Sets whether all users are provisional.
@@ -160,16 +172,30 @@ mod tests {
     #[test]
     fn a_login_by_certificate_ends_only_if_its_user_was_disabled_before() {
         // A new password does not concern it. The node was current until the time 100.
-        let change = LateChange { outdated_since_us: 100, learned_us: 200 };
         for (rules, at_us, stays) in
             [("on >new", 150, true), ("off", 150, false), ("off", 50, true)]
         {
             let mut acl = Acl::default();
             acl.replace_user(b"app", b"user app on >old", None).unwrap();
             let user = Arc::clone(acl.user(b"app").unwrap());
-            acl.replace_user(b"app", format!("user app {rules}").as_bytes(), Some(change)).unwrap();
+            acl.replace_user(b"app", format!("user app {rules}").as_bytes(), Some(100)).unwrap();
             let login = || Some(LoginRecord::by_certificate(at_us));
             assert_eq!(acl.verify_login(&user, login).is_some(), stays, "{rules} {at_us}");
+        }
+    }
+
+    #[test]
+    fn a_second_late_change_does_not_cancel_the_check_of_the_first() {
+        // The session is not refreshed between them, and the node catches up in between.
+        let mut acl = Acl::default();
+        acl.replace_user(b"app", b"user app on >old >kept", None).unwrap();
+        let user = Arc::clone(acl.user(b"app").unwrap());
+        for outdated_since_us in [Some(100), Some(200), None] {
+            acl.replace_user(b"app", b"user app on >kept", outdated_since_us).unwrap();
+            let stays = |password: &[u8]| {
+                acl.verify_login(&user, || Some(LoginRecord::new(password, 150))).is_some()
+            };
+            assert!(!stays(b"old") && stays(b"kept"), "{outdated_since_us:?}");
         }
     }
 }

@@ -188,6 +188,7 @@ impl Acl {
     }
 
     /// Gives a user the definition in a line of `ACL LIST`. A user that exists keeps its ID.
+    /// `outdated_since_us` is `Some` if the node has learned of the change late ([`login`]).
     ///
     /// # Errors
     /// The line is invalid here. The user is then disabled, rather than left with old permissions.
@@ -195,7 +196,7 @@ impl Acl {
         &mut self,
         name: &[u8],
         line: &[u8],
-        late_change: Option<login::LateChange>,
+        outdated_since_us: Option<u64>,
     ) -> Result<(), file::AclFileError> {
         let mut parsed = file::parse(line, "line", ChannelDefault::None);
         let user = parsed.as_mut().ok().and_then(|acl| acl.users.remove(name));
@@ -203,8 +204,8 @@ impl Acl {
         let user_id = self.user(name).map_or(self.next_user_id, |known| known.id());
         self.next_user_id += u64::from(user_id == self.next_user_id);
         Arc::make_mut(&mut user).set_id(user_id);
-        // A session may not have seen the previous change yet.
-        Arc::make_mut(&mut user).late_change = late_change.or_else(|| self.user(name)?.late_change);
+        let earlier = self.user(name).map(|known| known.late_changes).unwrap_or_default();
+        Arc::make_mut(&mut user).late_changes = earlier.with(outdated_since_us);
         self.users.insert(name.to_vec(), user);
         parsed.map(drop)
     }

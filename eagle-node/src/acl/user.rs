@@ -9,7 +9,7 @@ use eagle_shard::{call::DbId, search::IndexCatalog, spec::IndexAccess};
 
 use super::{
     RuleError,
-    login::LateChange,
+    login::LateChanges,
     password::PasswordHash,
     selector::{AclDenial, AclSelector, ChannelDefault, quote_words},
 };
@@ -34,8 +34,8 @@ pub struct AclUser {
     extra_selectors: Vec<AclSelector>,
     /// The node has not caught up with the shared users since its start.
     pub(crate) is_provisional: bool,
-    /// The last change of this user that the node has learned late.
-    pub(crate) late_change: Option<LateChange>,
+    /// The changes of this user that the node has learned late.
+    pub(crate) late_changes: LateChanges,
 }
 
 impl AclUser {
@@ -52,7 +52,7 @@ impl AclUser {
             root_selector: AclSelector::new(channels),
             extra_selectors: Vec::new(),
             is_provisional: false,
-            late_change: None,
+            late_changes: LateChanges::default(),
         }
     }
 

@@ -22,7 +22,7 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, DEFAULT_USER, SetUserError, login::LateChange},
+    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
     config::{Config, set::ConfigSetError, users},
     core::jobs::{ClusterChange, NodeRequests, SharedChange},
     shared::{SharedState, cluster::ClusterView},
@@ -251,7 +251,7 @@ impl UserSharing {
         &mut self,
         shared: &SharedState,
         topology: &Topology,
-        late_change: Option<LateChange>,
+        outdated_since_us: Option<u64>,
     ) {
         let (agreed, (_, config)) = (topology.shared_users(), shared.config());
         if Arc::ptr_eq(agreed, &self.adopted) {
@@ -289,7 +289,8 @@ impl UserSharing {
             let (mut acl, _) = config.acl.without_users(&deleted);
             for (name, user) in &changed {
                 let Some(line) = user.line.as_deref().map(decode_bytes) else { continue };
-                if let Err(error) = acl.replace_user(&decode_bytes(name), &line, late_change) {
+                if let Err(error) = acl.replace_user(&decode_bytes(name), &line, outdated_since_us)
+                {
                     tracing::error!("This release cannot read the shared user '{name}': {error}");
                 }
             }

@@ -411,10 +411,7 @@ fn describe_entry(entry: &AclLogEntry, now_ms: u64, reply: &mut Reply<'_>) {
 #[cfg(test)]
 mod tests {
     use super::super::test_node::{TestClient, TestNode};
-    use crate::{
-        acl::{Acl, login::LateChange},
-        config::Config,
-    };
+    use crate::{acl::Acl, config::Config};
 
     const DENIED: &str = "-NOPERM User u has no permissions to run the 'get' command\r\n";
 
@@ -427,7 +424,6 @@ mod tests {
     /// Changes users as the cluster thread does. Their names are deleted or set to these rules.
     fn adopt_users(fixture: &mut TestNode, users: &[(&str, &str)], is_late: bool) {
         fixture.advance(1);
-        let late = LateChange { outdated_since_us: 0, learned_us: fixture.now.mono_us };
         let changed = fixture.cores[0].shared().change_config(|config| {
             let mut acl = Acl::clone(&config.acl);
             for (name, rules) in users {
@@ -435,7 +431,7 @@ mod tests {
                 if *rules == "deleted" {
                     acl = acl.without_users(&[name]).0;
                 } else {
-                    acl.replace_user(name, line.as_bytes(), is_late.then_some(late)).unwrap();
+                    acl.replace_user(name, line.as_bytes(), is_late.then_some(0)).unwrap();
                 }
             }
             Ok::<_, ()>(Config { acl: acl.into(), ..config.clone() })

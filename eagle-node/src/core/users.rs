@@ -58,9 +58,8 @@ fn has_missed_certificate_user(session: &Session, config: &Config, before: &acl:
     let Some(Ok(user)) = config.acl.find_certificate_user(names, config.tls.user_field) else {
         return false;
     };
-    let connected_us = session.activity.created_us;
-    user.late_change.is_some_and(|it| it.outdated_since_us <= connected_us)
-        && before.user(user.name()).is_none_or(|known| known.late_change != user.late_change)
+    let seen = before.find_same_user(user).map(|known| known.late_changes).unwrap_or_default();
+    user.late_changes.concern_login(seen, session.activity.created_us)
         && (user.name() != session.user.name() || !session.is_authenticated())
 }
 

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 
 use super::ClusterThread;
 use crate::{
-    acl::{Acl, login::LateChange},
+    acl::Acl,
     cluster::{
         failover::lease::TICK_MS,
         sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
@@ -49,10 +49,10 @@ impl UserConfirmation {
         self.until_us = requested_us + CONFIRMATION_US;
     }
 
-    /// `Some` if a change that arrives now may have been acknowledged already.
-    fn late_change(&self, now_us: u64) -> Option<LateChange> {
-        let change = LateChange { outdated_since_us: self.until_us, learned_us: now_us };
-        (now_us >= self.until_us).then_some(change)
+    /// Since when the users may be outdated, if a change that arrives now may have been
+    /// acknowledged already.
+    fn outdated_since_us(&self, now_us: u64) -> Option<u64> {
+        (now_us >= self.until_us).then_some(self.until_us)
     }
 }
 
@@ -83,8 +83,8 @@ impl ClusterThread {
             users.confirmation = UserConfirmation::default();
         }
         let now_us = self.clock.mono_us();
-        let late_change = users.confirmation.late_change(now_us);
-        users.sharing.adopt(&self.shared, self.control_plane.topology(), late_change);
+        let outdated_since_us = users.confirmation.outdated_since_us(now_us);
+        users.sharing.adopt(&self.shared, self.control_plane.topology(), outdated_since_us);
 
         let is_ready = !is_provisional || self.has_shared_users(&config);
         let requested_us = self.last_read_index_us(now_us).filter(|_| is_ready);
@@ -193,11 +193,11 @@ mod tests {
         // Only the time of the request counts, however recently a slow link has delivered its
         // response. The change was committed after it.
         let (mut confirmation, requested_us) = (UserConfirmation::default(), 10 * SECOND_US);
-        assert_eq!(confirmation.late_change(5).map(|it| it.outdated_since_us), Some(0));
+        assert_eq!(confirmation.outdated_since_us(5), Some(0));
         confirmation.renew(requested_us);
-        assert_eq!(confirmation.late_change(requested_us + SECOND_US / 2), None);
+        assert_eq!(confirmation.outdated_since_us(requested_us + SECOND_US / 2), None);
         let acknowledged_us = requested_us + PROPAGATION_TIMEOUT_MS * 1000;
-        let change = confirmation.late_change(acknowledged_us).unwrap();
-        assert!((requested_us..acknowledged_us).contains(&change.outdated_since_us));
+        let since_us = confirmation.outdated_since_us(acknowledged_us).unwrap();
+        assert!((requested_us..acknowledged_us).contains(&since_us));
     }
 }
