@@ -188,11 +188,15 @@ impl BusAdmission {
                 && self.members().is_some_and(|members| members.cluster == cluster)
     }
 
-    /// All that this node can prove.
+    /// All that this node can prove. Revoked logins come last, because an acceptor proves only the
+    /// first one that it knows.
     pub(super) fn own_credentials(&self) -> OwnCredentials {
         let config = (self.config)();
         let secret = config.cluster.secret.clone();
         let logins = if secret.is_empty() { config.join_logins() } else { Vec::new() };
+        let (revoked, mut logins): (Vec<_>, Vec<_>) =
+            logins.into_iter().partition(|login| self.is_revoked(login));
+        logins.extend(revoked);
         let node = self.members().map(|members| (members.me, Arc::clone(&members.key)));
         OwnCredentials { node, secret, logins }
     }
@@ -505,6 +509,16 @@ mod tests {
         for acceptor in [stranger("default", "pw"), stranger("other", "old")] {
             assert_eq!(in_cluster.check_acceptor(&acceptor), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_revoked_login_is_offered_last() {
+        // Otherwise `masterauth` comes before `requirepass`.
+        let admission = changed(&[1, 2, 3], slots_and_password(), |config| {
+            config.replica.password = "old".into();
+        });
+        let logins = ["pw", "old"].map(|password| PlainLogin::new(b"", password.as_bytes()));
+        assert_eq!(admission.own_credentials().logins, logins);
     }
 
     #[test]
