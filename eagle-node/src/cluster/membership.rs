@@ -365,6 +365,20 @@ impl ControlPlane {
         self.send_request(at.clone(), ClusterRequest::Identify, RequestPurpose::Meet(waiter, at));
     }
 
+    /// Whether a request of this node is a step of a client's `CLUSTER MEET`.
+    pub(super) fn is_for_meet(&self, request_id: u64) -> bool {
+        match self.outstanding_requests.get(&request_id) {
+            Some(RequestPurpose::Meet(..) | RequestPurpose::Invite(..)) => true,
+            Some(RequestPurpose::Join) => {
+                matches!(
+                    self.join_state,
+                    JoinState::Joining { waiter: ProposalWaiter::Client(_), .. }
+                )
+            }
+            _ => false,
+        }
+    }
+
     /// Decides which side joins the other, once the node at an address has identified itself.
     fn continue_meet(
         &mut self,
@@ -745,6 +759,7 @@ mod tests {
         let mut node = ControlPlane::new(identity, log, local, tuning, &[], 2).unwrap();
         node.start_join(ProposalWaiter::Nobody, NodeAddress { host: "seed".into(), port: 1 });
         let (request, first) = next_join(&mut node);
+        assert!(!node.is_for_meet(request));
         node.on_response(request, Ok(ClusterResponse::TimedOut));
         let (request, second) = next_join(&mut node);
         let rejection = ClusterResponse::Rejected(TopologyError::Outdated.to_string());

@@ -343,8 +343,14 @@ impl BusAdmission {
     }
 
     /// Checks a node that has accepted this one's connection. It need not be a cluster admin here,
-    /// if it knows a password that this node has offered and that is not revoked.
-    pub(super) fn check_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
+    /// if it knows a password that this node has offered and that is not revoked. For
+    /// `CLUSTER MEET` any offered one counts: the operator has named the node, and this one may
+    /// have been recovered with older users than the password in its configuration.
+    pub(super) fn check_acceptor(
+        &self,
+        peer: &PeerCredentials,
+        is_for_meet: bool,
+    ) -> Result<(), PeerRefusal> {
         let now = Instant::now();
         let has_key_in_use = peer
             .node
@@ -355,8 +361,10 @@ impl BusAdmission {
             && self
                 .members()
                 .is_some_and(|it| it.is_alone() && it.topology.failover_group().is_some());
-        let has_login =
-            peer.login.as_ref().is_some_and(|it| is_lone_primary || !self.is_revoked(it));
+        let has_login = peer
+            .login
+            .as_ref()
+            .is_some_and(|it| is_for_meet || is_lone_primary || !self.is_revoked(it));
         match self.access_of(peer, now) {
             _ if has_login || has_key_in_use => Ok(()),
             // A recovered node must notice that the others run again.
@@ -368,7 +376,7 @@ impl BusAdmission {
     /// The same for 0.4.0, which proves neither its ID nor a password. A node without slots trusts
     /// the address that it was given, so that it can replace a lost member during an upgrade.
     pub(super) fn check_older_acceptor(&self, peer: &PeerCredentials) -> Result<(), PeerRefusal> {
-        let Err(refusal) = self.check_acceptor(peer) else { return Ok(()) };
+        let Err(refusal) = self.check_acceptor(peer, false) else { return Ok(()) };
         let (members, is_upgrading) = (self.members(), self.is_upgrading());
         let is_alone = members.as_ref().is_none_or(|members| members.is_alone());
         let has_slots = members.is_some_and(|members| members.topology.assigned_slot_count() > 0);
@@ -443,7 +451,7 @@ mod tests {
                 [PeerAccess::Full, former].map(Some)
             );
             assert_eq!(
-                admission.check_acceptor(&peer(4, Some(4))).is_ok(),
+                admission.check_acceptor(&peer(4, Some(4)), false).is_ok(),
                 former == PeerAccess::Full
             );
             // A node that has missed its removal would let it join again.
@@ -502,13 +510,21 @@ mod tests {
         let in_cluster = changed(&[1], entries.clone(), |_| ());
         let in_group = changed(&[1], entries, |it| it.cluster.failover_group = "main".into());
         for acceptor in [peer(2, Some(2)), stranger("default", "old")] {
-            assert_eq!(in_cluster.check_acceptor(&acceptor), Err(PeerRefusal::Password));
-            assert_eq!(in_group.check_acceptor(&acceptor), Ok(()));
+            assert_eq!(in_cluster.check_acceptor(&acceptor, false), Err(PeerRefusal::Password));
+            assert_eq!(in_group.check_acceptor(&acceptor, false), Ok(()));
         }
         // No command has changed the user that `masteruser` names.
         for acceptor in [stranger("default", "pw"), stranger("other", "old")] {
-            assert_eq!(in_cluster.check_acceptor(&acceptor), Ok(()));
+            assert_eq!(in_cluster.check_acceptor(&acceptor, false), Ok(()));
         }
+    }
+
+    #[test]
+    fn cluster_meet_trusts_any_password_that_the_node_has_offered() {
+        // A recovered node may have missed the command that has set it.
+        let recovered = changed(&[1], [forget_others(), slots_and_password()].concat(), |_| ());
+        assert_eq!(recovered.check_acceptor(&stranger("default", "newer"), true), Ok(()));
+        assert_eq!(recovered.check_acceptor(&peer(9, Some(9)), true), Err(PeerRefusal::Password));
     }
 
     #[test]
@@ -526,10 +542,13 @@ mod tests {
         // The password in the configuration may be newer than the stored users.
         let confirmed = changed(&[1, 2, 3], slots_and_password(), |_| ());
         let (known, other) = (stranger("default", "pw"), stranger("default", "other"));
-        assert!(confirmed.admits_without_key(&known) && confirmed.check_acceptor(&other).is_err());
+        assert!(
+            confirmed.admits_without_key(&known)
+                && confirmed.check_acceptor(&other, false).is_err()
+        );
         assert_eq!(confirmed.users_version(), Some(1));
         let behind = BusAdmission { are_users_confirmed: Box::new(|| false), ..confirmed };
-        assert!(!behind.admits_without_key(&known) && behind.check_acceptor(&other).is_ok());
+        assert!(!behind.admits_without_key(&known) && behind.check_acceptor(&other, false).is_ok());
         assert_eq!(admission("3".parse().unwrap(), &[1]).users_version(), None);
     }
 

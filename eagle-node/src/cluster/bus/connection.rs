@@ -58,6 +58,8 @@ pub(crate) struct BusOptions {
     pub(crate) addresses: AddressBook,
     /// Counts the frames.
     pub(crate) traffic: Arc<BusTraffic>,
+    /// The connection carries out a client's `CLUSTER MEET`.
+    pub(crate) is_for_meet: bool,
 }
 
 /// The node ID sent in greetings. `CLUSTER RESET HARD` changes it.

@@ -152,7 +152,7 @@ impl Handshake<'_> {
             transcript.open(proofs.logins.first()?, &hash)
         });
         let peer = PeerCredentials { login, ..self.verify(&transcript, &proofs) };
-        self.bus.admission.check_acceptor(&peer).map_err(denied)?;
+        self.bus.admission.check_acceptor(&peer, self.bus.is_for_meet).map_err(denied)?;
         Ok(label == REFUSER)
     }
 

@@ -15,7 +15,8 @@ impl ClusterThread {
             // Another member's Raft message, which may not reach its receiver directly.
             ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
             ControlAction::SendRequest { request_id, address, request } => {
-                let (bus, events) = (self.bus.clone(), self.events.clone());
+                let (mut bus, events) = (self.bus.clone(), self.events.clone());
+                bus.is_for_meet = self.control_plane.is_for_meet(request_id);
                 tokio::spawn(async move {
                     let result = bus.call(&address, request).await;
                     if let Ok((_, here)) = &result {

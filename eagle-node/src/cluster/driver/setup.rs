@@ -62,6 +62,7 @@ pub(crate) fn bus_options(config: &Config) -> Result<BusOptions, StartError> {
         denied_nodes: Arc::default(),
         addresses: AddressBook::default(),
         traffic: Arc::default(),
+        is_for_meet: false,
     })
 }
 
