@@ -455,7 +455,7 @@ impl ControlPlane {
                     Some(waiter),
                 );
             }
-            // The users have changed since it was admitted, so it proves its password again. The
+            // The user that admitted it has changed since, so it proves its password again. The
             // rejection would be repeated for the same request ID.
             Ok(ClusterResponse::Rejected(reply))
                 if reply == TopologyError::Outdated.to_string() =>

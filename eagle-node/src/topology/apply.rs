@@ -40,8 +40,8 @@ impl Topology {
 
     fn apply_entry(&mut self, entry: &TopologyEntry) -> Result<(), TopologyError> {
         match entry {
-            TopologyEntry::NodeJoin { users_version: Some(version), .. }
-                if *version != self.shared_users().version =>
+            TopologyEntry::NodeJoin { admitted_by: Some((user, version)), .. }
+                if *version != self.shared_users().version_of(user) =>
             {
                 Err(TopologyError::Outdated)
             }

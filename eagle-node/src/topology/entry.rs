@@ -38,10 +38,10 @@ pub enum TopologyEntry {
         /// The newest feature version that it supports.
         #[serde(default)]
         feature_version_max: FeatureVersion,
-        /// The version of the shared users that admitted it. The entry is rejected if that has
-        /// changed, because its password may be revoked. Feature version 4 adds it.
+        /// The user whose password has admitted it, with its version. The entry is rejected if that
+        /// user has changed, because the password may be revoked. Feature version 4 adds it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        users_version: Option<u64>,
+        admitted_by: Option<(String, u64)>,
     },
     /// A node has new addresses or a new incarnation (the ID of its data).
     NodeAddress {
@@ -236,7 +236,7 @@ impl TopologyEntry {
     #[must_use]
     pub fn node_join(node: TopologyNode, group: GroupId, slots: SlotSet) -> Self {
         let feature_version_max = FeatureVersion::NEWEST;
-        Self::NodeJoin { node, group, slots, feature_version_max, users_version: None }
+        Self::NodeJoin { node, group, slots, feature_version_max, admitted_by: None }
     }
 }
 

@@ -94,6 +94,11 @@ impl SharedUser {
 }
 
 impl SharedUsers {
+    /// The version of a user's last change, or 0 if it is not shared.
+    pub(crate) fn version_of(&self, name: &str) -> u64 {
+        self.users.get(name).map_or(0, |user| user.version)
+    }
+
     /// The changes by commands that `other` lacks, with its version. The versions of users are
     /// comparable only if both sets come from one cluster, so no revoked user is enabled.
     pub(crate) fn missing_in(&self, other: &Self) -> Self {

@@ -55,19 +55,23 @@ fn an_older_node_joins_only_until_the_upgrade_is_finalized() {
 }
 
 #[test]
-fn a_join_is_rejected_if_the_users_that_admitted_it_have_changed() {
+fn a_join_is_rejected_only_if_the_user_that_admitted_it_has_changed() {
     // The proposal may have waited on a partitioned node while the password was revoked.
-    let admitted_by = |version| {
-        let mut entry = joins(2, slots([]));
-        let TopologyEntry::NodeJoin { users_version, .. } = &mut entry else { unreachable!() };
-        *users_version = Some(version);
+    let join = |node, user: &str, version| {
+        let mut entry = joins(node, slots([]));
+        let TopologyEntry::NodeJoin { admitted_by, .. } = &mut entry else { unreachable!() };
+        *admitted_by = Some((user.to_owned(), version));
         entry
     };
-    let users = vec![("default".to_owned(), Some("user default off".to_owned()))];
-    let change = TopologyEntry::SetUsers { base_version: 0, users, is_configured: false };
-    let entries = [joins(1, slots([])), change, admitted_by(0), admitted_by(1)];
-    let results = apply(&mut Topology::new(FeatureVersion::NEWEST), entries);
-    assert_eq!(results, [Ok(()), Ok(()), Err(TopologyError::Outdated), Ok(())]);
+    let change = |base_version, user: &str| {
+        let users = vec![(user.to_owned(), Some(format!("user {user} on >new")))];
+        TopologyEntry::SetUsers { base_version, users, is_configured: false }
+    };
+    let before = [joins(1, slots([])), change(0, "default"), change(1, "app")];
+    let entries = [join(2, "default", 0), join(2, "default", 1), join(3, "unshared", 0)];
+    let results =
+        apply(&mut Topology::new(FeatureVersion::NEWEST), before.into_iter().chain(entries));
+    assert_eq!(results[3..], [Err(TopologyError::Outdated), Ok(()), Ok(())]);
 }
 
 #[test]

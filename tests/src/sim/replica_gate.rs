@@ -25,7 +25,7 @@ impl SimNode {
         let addresses = NodeEndpoints { host, port: 7000, bus_port: 17000, ..Default::default() };
         let entry = TopologyEntry::NodeJoin {
             feature_version_max: FeatureVersion::NEWEST,
-            users_version: None,
+            admitted_by: None,
             node: TopologyNode { id: me, incarnation: 1, addresses },
             group: GroupId::new([2; 20]),
             slots: (0..).map_while(SlotId::new).collect(),

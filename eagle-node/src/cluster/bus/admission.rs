@@ -27,7 +27,7 @@ use std::{
 
 use super::proofs::{OwnCredentials, PeerCredentials, SealedLogin};
 use crate::{
-    acl::password::PasswordHash,
+    acl::{DEFAULT_USER, password::PasswordHash},
     cluster::{NodeIdentity, RaftMember},
     config::{Config, logins::PlainLogin},
     origin::PeerAddr,
@@ -254,11 +254,17 @@ impl BusAdmission {
         access == Ok(PeerAccess::Full)
     }
 
-    /// The version of the shared users that admit peers now. `None` during the upgrade from 0.4.0,
-    /// which would ignore it in a join, and so compute another topology.
-    pub(super) fn users_version(&self) -> Option<u64> {
+    /// The user whose password, or lack of one, would admit a peer now, with its shared version.
+    /// `None` with a secret, and during the upgrade from 0.4.0, which would ignore it in a join,
+    /// and so compute another topology.
+    pub(super) fn admitting_user(&self, peer: &PeerCredentials) -> Option<(String, u64)> {
         let members = self.members().filter(|members| members.has_node_keys())?;
-        Some(members.topology.shared_users().version)
+        let config = (self.config)();
+        let login = peer.login.as_ref();
+        let login = login.filter(|it| config.acl.accepts_cluster_admin(&it.user, &it.password.0));
+        let name = encode_bytes(login.map_or(DEFAULT_USER, |login| &login.user));
+        let version = members.topology.shared_users().version_of(&name);
+        config.cluster.secret.is_empty().then_some((name, version))
     }
 
     fn has_current_users(&self, members: &KnownMembers) -> bool {
@@ -392,6 +398,7 @@ impl BusAdmission {
 mod tests {
     use super::*;
     use crate::{
+        config::value::SecretBytes,
         release::FeatureVersion,
         topology::{
             GroupId, NodeEndpoints, SlotSet, TopologyEntry, TopologyNode, TopologyProposal,
@@ -546,10 +553,21 @@ mod tests {
             confirmed.admits_without_key(&known)
                 && confirmed.check_acceptor(&other, false).is_err()
         );
-        assert_eq!(confirmed.users_version(), Some(1));
         let behind = BusAdmission { are_users_confirmed: Box::new(|| false), ..confirmed };
         assert!(!behind.admits_without_key(&known) && behind.check_acceptor(&other, false).is_ok());
-        assert_eq!(admission("3".parse().unwrap(), &[1]).users_version(), None);
+    }
+
+    #[test]
+    fn a_join_depends_on_a_user_only_if_that_has_admitted_it() {
+        // A secret does not depend on users, and 0.4.0 would not check them.
+        let peer = stranger("default", "pw");
+        let by_password = changed(&[1], slots_and_password(), |_| ());
+        assert_eq!(by_password.admitting_user(&peer), Some(("default".to_owned(), 1)));
+        let by_secret = changed(&[1], slots_and_password(), |it| {
+            it.cluster.secret = SecretBytes(b"s".to_vec())
+        });
+        assert_eq!(by_secret.admitting_user(&peer), None);
+        assert_eq!(admission("3".parse().unwrap(), &[1]).admitting_user(&peer), None);
     }
 
     #[test]

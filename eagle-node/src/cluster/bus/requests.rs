@@ -37,9 +37,9 @@ pub(super) async fn respond(
         access = PeerAccess::Unconfirmed;
     }
     if let ClusterRequest::Join(proposal) = &mut request
-        && let TopologyEntry::NodeJoin { users_version, .. } = &mut proposal.entry
+        && let TopologyEntry::NodeJoin { admitted_by, .. } = &mut proposal.entry
     {
-        *users_version = bus.admission.users_version();
+        *admitted_by = bus.admission.admitting_user(&connection.credentials);
     }
     let mut response = match (access, &request) {
         (PeerAccess::Full, _) | (_, ClusterRequest::Identify) => {
