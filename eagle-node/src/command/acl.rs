@@ -461,6 +461,23 @@ mod tests {
     }
 
     #[test]
+    fn such_a_client_is_closed_after_its_running_script() {
+        // It gets the script's reply first.
+        let mut fixture = node_with_shared_users();
+        adopt_users(&mut fixture, &[("old", "on ~* +@all")], false);
+        let (operator, client) =
+            (fixture.connect(0), fixture.connect_with_uris(0, &["new", "old"]));
+        assert_replies(&mut fixture, operator, &[("CONFIG SET busy-reply-threshold 1", "+OK")]);
+        assert_eq!(fixture.send(client, b"EVAL_RO 'while true do end' 0\r\n".to_vec()), "");
+        fixture.advance(2);
+        adopt_users(&mut fixture, &[("new", "on +ping")], true);
+        assert!(!fixture.is_closed(client));
+        assert_replies(&mut fixture, operator, &[("SCRIPT KILL", "+OK")]);
+        assert!(fixture.read(client).contains("killed"));
+        assert!(fixture.is_closed(client));
+    }
+
+    #[test]
     fn a_late_change_is_compared_with_a_certificate_only_once() {
         // As in Redis, a client stays logged in when its user is disabled later.
         let mut fixture = node_with_shared_users();

@@ -31,11 +31,11 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
+        let must_reconnect = has_missed_certificate_user(session, &core.config, before);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
-        } else if !session.refresh_user(&acl)
-            || !session.may_keep_subscriptions()
-            || has_missed_certificate_user(session, &core.config, before)
+            session.access.must_reconnect |= must_reconnect;
+        } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() || must_reconnect
         {
             let is_executing =
                 session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();

@@ -232,6 +232,7 @@ impl Session {
             access: AccessState {
                 certificate_names: None,
                 is_user_stale: false,
+                must_reconnect: false,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,

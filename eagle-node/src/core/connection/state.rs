@@ -44,6 +44,8 @@ pub struct ClientIdentity {
 pub(crate) struct AccessState {
     /// The ACL has changed during its transaction.
     pub(crate) is_user_stale: bool,
+    /// That change has made its certificate name another user, so it is closed afterwards.
+    pub(crate) must_reconnect: bool,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

@@ -641,7 +641,9 @@ fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
 fn remove_multi_state(core: &mut Core, session: &mut Session, now: TurnTime) {
     let metrics = &mut core.metrics;
     if std::mem::take(&mut session.access.is_user_stale)
-        && !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions())
+        && (!session.refresh_user(&core.config.acl)
+            || !session.may_keep_subscriptions()
+            || session.access.must_reconnect)
     {
         session.close_after_replies();
     }
