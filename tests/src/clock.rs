@@ -90,6 +90,12 @@ impl TestClock {
         self.advance(skew);
     }
 
+    /// The name for `LD_PRELOAD`, for a server that preloads other libraries too.
+    #[must_use]
+    pub fn library() -> &'static str {
+        &LIBRARY.1
+    }
+
     /// The environment of a server that uses this clock.
     #[must_use]
     pub fn variables(&self) -> [(&str, &str); 3] {
@@ -113,6 +119,11 @@ impl TestClock {
     pub fn set_back(&self, by: Duration) {
         self.counters.lock().expect("no writer has panicked")[WALL].ns -= by.as_nanos() as u64;
         self.advance(Duration::ZERO);
+    }
+
+    /// Sets the wall clock, in milliseconds since 1970.
+    pub fn set(&self, now_ms: u64) {
+        self.set_skew(Duration::from_millis(now_ms));
     }
 
     /// Advances EagleDB's monotonic clock, as if the machine had been suspended. A sleeping core

@@ -52,7 +52,8 @@ static int fails(const char *verb, const char *name, int error) {
     }
     size_t at = __atomic_fetch_add(&plan->used, len + 1, __ATOMIC_SEQ_CST);
     if (at + len < sizeof plan->calls) strcpy(plan->calls + at, call);
-    if (strcmp(call, plan->target)) return 0;
+    size_t compared = strcspn(plan->target, "*");
+    if (strncmp(call, plan->target, compared + !plan->target[compared])) return 0;
     if (__atomic_sub_fetch(&plan->countdown, 1, __ATOMIC_SEQ_CST)) return 0;
     plan->has_fired = 1;
     if (plan->kills) raise(SIGKILL);

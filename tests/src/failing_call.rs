@@ -32,7 +32,7 @@ const WRITES_MAX: u32 = 6;
 /// The failure of one call.
 #[derive(Clone, Debug)]
 pub struct CallFault {
-    /// Its name.
+    /// Its name. A `*` at the end matches any rest.
     pub call: String,
     /// Which of the calls with that name, from 1.
     pub nth: u32,
@@ -56,25 +56,52 @@ impl CallPlan {
     pub fn new(fault: Option<&CallFault>) -> Self {
         let plan = Self(NamedTempFile::new().expect("a temporary file"));
         plan.0.as_file().set_len(PLAN_BYTES).expect("a writable file");
-        if let Some(fault) = fault {
-            plan.write(COUNTDOWN, &fault.nth.to_ne_bytes());
-            plan.write(KILLS, &[fault.kills.into()]);
-            plan.write(TARGET, fault.call.as_bytes());
-        }
+        fault.inspect(|fault| plan.set_fault(fault));
         plan
+    }
+
+    fn set_fault(&self, fault: &CallFault) {
+        self.write(COUNTDOWN, &fault.nth.to_ne_bytes());
+        self.write(KILLS, &[fault.kills.into()]);
+        self.write(TARGET, &[fault.call.as_bytes(), &[0]].concat());
+    }
+
+    /// The name for `LD_PRELOAD`, for a process that preloads other libraries too.
+    #[must_use]
+    pub fn library() -> &'static str {
+        &LIBRARY.1
+    }
+
+    /// The other variables of a process whose files are in `folder`.
+    #[must_use]
+    pub fn variables(&self, folder: &Path) -> Vec<(&'static str, String)> {
+        let paths = [("FAILING_CALL_PLAN", self.0.path()), ("FAILING_CALL_FOLDER", folder)];
+        paths.map(|(name, path)| (name, path.display().to_string())).into()
+    }
+
+    /// Replaces the fault, and counts calls from now on.
+    pub fn arm(&self, fault: &CallFault) {
+        self.disarm();
+        self.set_fault(fault);
+        self.write(IS_ARMED, &[1]);
+    }
+
+    /// Stops counting calls.
+    pub fn disarm(&self) {
+        self.write(IS_ARMED, &[0]);
     }
 
     /// Applies it to a process, whose files are in `folder`.
     pub fn apply(&self, command: &mut Command, folder: &Path) {
         command.envs([("LD_LIBRARY_PATH", &LIBRARY.0), ("LD_PRELOAD", &LIBRARY.1)]);
-        command.envs([("FAILING_CALL_PLAN", self.0.path()), ("FAILING_CALL_FOLDER", folder)]);
+        command.envs(self.variables(folder));
     }
 
     /// Counts the calls that are made during `operation`.
     pub fn armed<T>(&self, operation: impl FnOnce() -> T) -> T {
         self.write(IS_ARMED, &[1]);
         let result = operation();
-        self.write(IS_ARMED, &[0]);
+        self.disarm();
         result
     }
 

@@ -32,10 +32,18 @@ impl RawClient {
     /// If the connection fails.
     #[must_use]
     pub fn connect(address: SocketAddr) -> Self {
-        let stream = TcpStream::connect(address).expect("the server accepts");
-        stream.set_nodelay(true).expect("TCP_NODELAY");
-        stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a read timeout");
-        Self { stream, received: Vec::new(), start: 0 }
+        Self::try_connect(address).expect("the server accepts")
+    }
+
+    /// Connects to a server that may be down.
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub fn try_connect(address: SocketAddr) -> io::Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        Ok(Self { stream, received: Vec::new(), start: 0 })
     }
 
     /// Sends these bytes.
