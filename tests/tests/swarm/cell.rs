@@ -1,0 +1,211 @@
+//! A cell: a few keys, with the index, library or user of the same name. No operation uses two
+//! cells, except those that affect all, so each has an order of its own.
+
+use fastrand::Rng;
+
+use crate::{
+    operation::{Command, Form, Operation, library},
+    recipe::Recipe,
+    themes::{Mixing, THEMES, Theme},
+};
+
+/// The hash tags of the cells in a cluster, with their slots.
+pub(crate) const TAGS: [(&str, u16); 3] = [("{b}", 3300), ("{c}", 7365), ("{a}", 15495)];
+
+/// The numbers of elements of a new key. The larger ones exceed the limits of packed values.
+const LENGTHS: [usize; 8] = [0, 2, 4, 4, 6, 41, 150, 700];
+
+pub(crate) struct Cell {
+    pub id: usize,
+    pub name: String,
+    /// Its index in [`TAGS`].
+    pub tag: usize,
+    prefix: String,
+    pub themes: Vec<Theme>,
+    /// The keys of each theme.
+    pub keys: Vec<Vec<String>>,
+    /// The rounds in which clients use it.
+    pub first_round: usize,
+    pub last_round: usize,
+    has_databases: bool,
+    /// The timeout of the blocking commands that may wait longest.
+    long_timeout: &'static str,
+}
+
+impl Cell {
+    pub(crate) fn draw(id: usize, round: usize, recipe: &Recipe, rng: &mut Rng) -> Self {
+        let drawn = THEMES.iter().filter(|theme| recipe.has(theme.name)).copied();
+        let (extras, mut themes): (Vec<_>, Vec<_>) =
+            drawn.partition(|it| it.mixing == Mixing::Extra);
+        rng.shuffle(&mut themes);
+        let first = themes.first().copied().unwrap_or(THEMES[0]);
+        let second = themes.get(1).filter(|it| [first.mixing, it.mixing] == [Mixing::Any; 2]);
+        let mut themes =
+            Vec::from_iter([first].into_iter().chain(second.filter(|_| rng.bool()).copied()));
+        let (name, tag) = (format!("c{id}"), rng.usize(..TAGS.len()));
+        let has_tag = recipe.is_cluster() || recipe.has("hash-tags") && rng.bool();
+        let prefix = format!("{}{name}:", if has_tag { TAGS[tag].0 } else { "" });
+        let keys = themes.iter().map(|theme| {
+            let count = if theme.create.is_some() { rng.usize(2..=3) } else { 0 };
+            (0..count).map(|nth| format!("{prefix}{}{nth}", &theme.name[..2])).collect()
+        });
+        let keys = keys.collect();
+        themes.extend(extras.into_iter().filter(|_| first.create.is_some()));
+        // The model is slow to repeat changes of definitions.
+        let rounds =
+            if themes.iter().all(|theme| theme.cell_reads.is_empty()) { rng.usize(..3) } else { 0 };
+        Self {
+            id,
+            name,
+            tag,
+            prefix,
+            themes,
+            keys,
+            first_round: round,
+            last_round: round + rounds,
+            has_databases: recipe.has("two-databases"),
+            long_timeout: if recipe.has("long-blocking") { "0" } else { "1" },
+        }
+    }
+
+    pub(crate) fn has(&self, theme: &str) -> bool {
+        self.themes.iter().any(|own| own.name == theme)
+    }
+
+    pub(crate) fn all_keys(&self) -> Vec<&String> {
+        self.keys.iter().flatten().collect()
+    }
+
+    pub(crate) fn owns_channel(&self, channel: &[u8]) -> bool {
+        memchr::memmem::find(channel, format!("{}:", self.name).as_bytes()).is_some()
+    }
+
+    pub(crate) fn first_db(&self) -> Option<u8> {
+        self.has_databases.then_some(0)
+    }
+
+    /// A key of the theme with this index, or sometimes one of another type.
+    pub(crate) fn key(&self, theme: usize, rng: &mut Rng) -> String {
+        let own = self.keys.get(theme).filter(|_| rng.u8(..20) > 0);
+        let key = own.and_then(|keys| rng.choice(keys)).or_else(|| rng.choice(self.all_keys()));
+        key.cloned().unwrap_or_default()
+    }
+
+    /// Replaces the variables in a word of a [template](crate::themes).
+    pub(crate) fn expand(&self, word: &str, theme: usize, rng: &mut Rng) -> Vec<u8> {
+        let mut pieces = word.split('$');
+        let mut text = pieces.next().unwrap_or_default().to_owned();
+        for piece in pieces {
+            let value = match piece.bytes().next() {
+                Some(b'k') => self.key(theme, rng),
+                Some(b'c') => self.name.clone(),
+                Some(b'p') => self.prefix.clone(),
+                Some(b'm') => format!("m{}", rng.u8(..6)),
+                Some(b'n') => rng.u8(..10).to_string(),
+                Some(b'u') => rng.u32(..).to_string(),
+                Some(b'f') => library(&self.name, rng.u32(..1000)),
+                Some(b'b') => self.long_timeout.to_owned(),
+                // A path in a JSON document.
+                _ => format!("${}", piece.get(..1).unwrap_or_default()),
+            };
+            text += &(value + piece.get(1..).unwrap_or_default());
+        }
+        text.into()
+    }
+
+    /// Draws a command from a [template](crate::themes).
+    pub(crate) fn command(&self, template: &str, theme: usize, rng: &mut Rng) -> Command {
+        let args = template.split(' ').map(|word| {
+            let word = rng.choice(Vec::from_iter(word.split('|'))).expect("a word");
+            self.expand(word, theme, rng)
+        });
+        Command::find(args.collect()).expect("templates have known commands")
+    }
+
+    fn operation(&self, form: Form, commands: Vec<Command>) -> Operation {
+        Operation { db: self.first_db(), ..Operation::new(Some(self.id), form, commands) }
+    }
+
+    /// The operations that fill its keys.
+    pub(crate) fn creation(&self, recipe: &Recipe, rng: &mut Rng) -> Vec<Operation> {
+        let lengths = if recipe.has("large-values") { &LENGTHS[..] } else { &LENGTHS[..5] };
+        let (mut operations, no_key) = (Vec::new(), vec![String::new()]);
+        for (nth, theme) in self.themes.iter().enumerate() {
+            for key in self.keys.get(nth).unwrap_or(&no_key) {
+                let len = lengths[rng.usize(..lengths.len())];
+                let Some(create) = theme.create.filter(|_| len > 0) else { continue };
+                // A query by labels must find no other cell.
+                let lines =
+                    create(key, len).into_iter().map(|it| it.replace("LABELS a", "LABELS $c"));
+                let commands = lines.map(|line| self.command(&line, nth, rng));
+                let (keyless, commands): (Vec<_>, Vec<_>) =
+                    commands.partition(|it| it.spec.keys.is_empty());
+                operations
+                    .extend(keyless.into_iter().map(|it| self.operation(Form::Plain, vec![it])));
+                operations
+                    .extend((!commands.is_empty()).then(|| self.operation(Form::Exec, commands)));
+            }
+        }
+        operations
+    }
+
+    /// The operations that remove all of its state.
+    pub(crate) fn removal(&self) -> Vec<Operation> {
+        let keys = Vec::from_iter(self.all_keys().into_iter().cloned()).join(" ");
+        let del = format!("DEL {keys} $c");
+        let lines = ["SELECT 1", &del, "SELECT 0", &del];
+        let others = self.themes.iter().flat_map(|theme| theme.removal);
+        let commands = lines
+            .into_iter()
+            .chain(others.copied())
+            .map(|line| self.command(line, 0, &mut Rng::new()));
+        commands.map(|command| Operation::new(None, Form::Plain, vec![command])).collect()
+    }
+
+    /// Removes the keys and fields that have expired. Until then, `HLEN` may count such a field.
+    pub(crate) fn expiry(&self) -> Vec<Operation> {
+        let reads = self
+            .all_keys()
+            .into_iter()
+            .map(|key| Command::parse(&format!("HMGET {key} m0 m1 m2 m3 m4 m5 t n")));
+        let reads = Operation { is_read: false, ..self.operation(Form::Exec, reads.collect()) };
+        let dbs = [self.first_db(), Some(1)].into_iter().take(1 + usize::from(self.has_databases));
+        dbs.filter(|_| !reads.commands.is_empty())
+            .map(|db| Operation { db, ..reads.clone() })
+            .collect()
+    }
+
+    /// The commands that read all state of a key.
+    pub(crate) fn key_reads(&self, key: &str) -> Vec<Command> {
+        let mut reads = vec!["TYPE k", "PEXPIRETIME k"];
+        reads.extend(self.themes.iter().flat_map(|theme| theme.key_reads));
+        // `SORT` can store a list in any cell.
+        if !self.has("lists") {
+            reads.push("LRANGE k 0 -1");
+        }
+        if self.themes.iter().any(|it| it.is_module() && it.group.is_some()) {
+            reads.push("DEBUG DIGEST-VALUE k");
+        }
+        let with_key = |read: &str| format!("{read} ").replace(" k ", &format!(" {key} "));
+        reads.into_iter().map(|read| Command::parse(with_key(read).trim_end())).collect()
+    }
+
+    /// The operations that read all of its state. The first reads all keys atomically.
+    pub(crate) fn audit(&self) -> Vec<Operation> {
+        let mut reads =
+            Vec::from_iter(self.all_keys().into_iter().flat_map(|key| self.key_reads(key)));
+        if self.has_databases && !reads.is_empty() {
+            let select = |db| vec![Command::parse(&format!("SELECT {db}"))];
+            reads = [reads.clone(), select(1), reads, select(0)].concat();
+        }
+        let of_keys = (!reads.is_empty()).then(|| self.operation(Form::Exec, reads));
+        let others = self.themes.iter().flat_map(|theme| theme.cell_reads).map(|template| {
+            self.operation(Form::Plain, vec![self.command(template, 0, &mut Rng::with_seed(0))])
+        });
+        let mut audit = Vec::from_iter(
+            of_keys.into_iter().chain(others).map(|it| Operation { is_read: true, ..it }),
+        );
+        audit.last_mut().expect("a cell has state").ends_audit = true;
+        audit
+    }
+}

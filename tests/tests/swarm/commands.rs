@@ -1,0 +1,372 @@
+//! Draws operations from the command table. A new command is drawn without an edit of this file.
+
+use std::collections::BTreeSet;
+
+use eagle_node::table;
+use eagle_shard::{
+    command::syntax::{self, ArgKind, ArgSyntax},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandSpec},
+};
+use eagle_tests::{
+    documents,
+    grammar::{CommandGenerator, is_older},
+};
+use fastrand::Rng;
+
+use crate::{
+    cell::Cell,
+    operation::{Command, Form, Operation, Words},
+    recipe::Recipe,
+    replies::lists,
+    themes::{Samples, THEMES},
+};
+
+/// Commands that are never sent, or that cannot succeed, with the reason.
+pub(crate) const EXCLUDED: &[(&str, &str)] = &[
+    (
+        "restore restore-asking function|restore bf.loadchunk cf.loadchunk vloadchunk",
+        "they need a dump; migrations, full syncs and restores send them",
+    ),
+    (
+        "himport|prepare himport|set himport|discard himport|discardall",
+        "they keep state in the connection, which the model lacks",
+    ),
+    ("pfdebug pfselftest", "they test the encoding of HyperLogLogs, and one takes seconds"),
+    ("object|freq object|idletime", "they depend on the eviction policy, which the model lacks"),
+    ("psync sync replconf cluster|syncslots", "only nodes send them"),
+    (
+        "monitor subscribe ssubscribe unsubscribe sunsubscribe punsubscribe client|reply quit shutdown",
+        "they change how a connection replies",
+    ),
+    (
+        "cluster|reset cluster|flushslots cluster|delslots cluster|delslotsrange cluster|addslots cluster|forget cluster|meet cluster|set-config-epoch slaveof",
+        "they destroy the deployment, or repeat another command",
+    ),
+    ("acl|load acl|save", "they need an ACL file"),
+];
+
+/// Commands that only a theme, a client or an operator sends, because they change more than one
+/// cell, or because random arguments would not do.
+const SENT_ON_PURPOSE: &str = "flushall flushdb swapdb migrate shutdown replicaof failover debug \
+    config|set config|rewrite config|resetstat acl|setuser acl|deluser client|kill client|pause \
+    client|unblock psubscribe publish function|flush function|load function|delete script|flush \
+    function|kill script|kill save bgsave wait waitaof upgrade|finalize cluster|addslotsrange \
+    cluster|replicate cluster|failover cluster|setslot cluster|migrateslots cluster|migration \
+    cluster|cancelslotmigrations ft.create ft._createifnx ft.alter ft.dropindex ft.aliasadd \
+    ft.aliasdel ft.aliasupdate ft.config|set auth hello";
+
+/// Commands on keys of any type that no cell can judge, because they see all keys.
+const WHOLE_KEYSPACE: &str = "keys scan randomkey";
+
+/// Options that are never drawn. `BYLEX` has a theme, `~` and `ANY` depend on the layout, and the
+/// others read keys outside the cell, or wait for what comes after the command's arrival. The last
+/// two can set counts that a replica corrects, as in Redis.
+const EXCLUDED_OPTIONS: &str = "BYLEX ~ ANY BY $ + ENTRIESREAD ENTRIESADDED";
+
+/// Commands and options that only the worlds with an ingredient have.
+const NEEDS: [(&str, &str); 2] =
+    [("IDMP IDMPAUTO XIDMPRECORD", "idempotent-adds"), ("TS.CREATERULE", "compaction-rules")];
+
+/// The samples that all themes share. They come before those of a registered type.
+const SAMPLES: Samples = &[
+    ("seconds", &["1", "2", "3", "1000"]),
+    ("timeout", &["0.005", "0.03", "0.00$b"]),
+    ("cursor", &["0"]),
+    ("label", &["$c"]),
+    ("matcher", &["$c=b", "$c=(b,c)"]),
+];
+
+const INTEGERS: [i64; 9] = [0, 1, 1, 2, 2, 3, 5, -1, 100];
+
+/// The lengths of long values.
+const LENGTHS: [usize; 5] = [130, 600, 3000, 9000, 70_000];
+
+type Syntax = (&'static CommandSpec, Vec<ArgSyntax>);
+
+pub(crate) fn is_excluded(name: &str) -> bool {
+    EXCLUDED.iter().any(|(names, _)| lists(names, name))
+}
+
+/// The commands that may be drawn from their syntax. None of them names another host.
+fn drawable() -> impl Iterator<Item = &'static CommandSpec> {
+    table::all_rows().map(|row| row.spec).filter(|spec| {
+        let has_address = spec.syntax.contains("host") || spec.syntax.contains("port");
+        let is_listed = is_excluded(spec.name) || lists(SENT_ON_PURPOSE, spec.name);
+        spec.subcommands.is_empty() && !is_listed && !has_address
+    })
+}
+
+/// Whether the operations of cells have this command. The others are only inspected.
+fn is_for_cells(spec: &CommandSpec) -> bool {
+    let has_theme = THEMES.iter().any(|theme| theme.group == Some(spec.group));
+    let has_keys = !spec.keys.is_empty() || matches!(spec.route, CommandRoute::Search(_));
+    (has_theme || spec.group == CommandGroup::Generic)
+        && has_keys
+        && !lists(WHOLE_KEYSPACE, spec.name)
+}
+
+/// The commands of one world.
+pub(crate) struct CommandMix {
+    recipe: Recipe,
+    syntaxes: Vec<Syntax>,
+    /// It gives values that are unusual or invalid.
+    grammar: CommandGenerator,
+    forms: Vec<Form>,
+}
+
+impl CommandMix {
+    /// Takes a random part of the commands that the model has.
+    pub(crate) fn draw(recipe: &Recipe, known: &BTreeSet<String>, rng: &mut Rng) -> Self {
+        let share = rng.choice([0.3, 0.6, 1.0]).expect("a share");
+        let is_possible = |spec: &&CommandSpec| {
+            let is_query = spec.keys.is_empty();
+            known.contains(spec.name)
+                && is_for_cells(spec)
+                && (!is_query || recipe.has("concurrent-queries"))
+        };
+        // Lexical ranges have a theme of their own.
+        let specs = drawable()
+            .filter(|spec| !spec.name.contains("lex") || spec.group != CommandGroup::SortedSet)
+            .filter(is_possible)
+            .filter(|_| rng.f64() < share);
+        let forms = [
+            ("exec", Form::Exec),
+            ("watch", Form::Watched),
+            ("scripts", Form::Script),
+            ("opaque-scripts", Form::OpaqueScript),
+        ];
+        let forms = forms.into_iter().filter(|(name, _)| recipe.has(name)).map(|(_, form)| form);
+        Self {
+            recipe: recipe.clone(),
+            syntaxes: specs.map(|spec| (spec, syntax::parse(spec.syntax))).collect(),
+            grammar: CommandGenerator::new(std::iter::empty(), 1, 0),
+            forms: forms.chain([Form::Plain, Form::Plain]).collect(),
+        }
+    }
+
+    /// A random operation on a cell.
+    pub(crate) fn operation(&self, cell: &Cell, wall_ms: u64, rng: &mut Rng) -> Operation {
+        let db = cell.first_db().map(|_| u8::from(rng.u8(..4) == 0));
+        if self.recipe.has("flushes") && rng.u8(..150) == 0 {
+            let lines = ["FLUSHALL", "FLUSHALL ASYNC", "FLUSHDB", "FUNCTION FLUSH", "SWAPDB 0 1"];
+            let line = lines[rng.usize(..lines.len() - usize::from(db.is_none()))];
+            let form = if rng.bool() { Form::Plain } else { Form::Exec };
+            return Operation { db, ..Operation::new(None, form, vec![Command::parse(line)]) };
+        }
+        let function = cell.has("functions").then(|| Form::Function(cell.name.clone()));
+        let mut form =
+            rng.choice(Vec::from_iter(self.forms.iter().cloned().chain(function))).expect("a form");
+        let count = if form == Form::Plain { 1 } else { rng.usize(1..=3) };
+        let mut commands = Vec::from_iter((0..count).map(|_| self.command(cell, wall_ms, rng)));
+        let is_message = |command: &Command| command.spec.group == CommandGroup::PubSub;
+        if commands.iter().filter(|it| is_message(it)).count() > 1
+            && !self.recipe.has("message-order")
+        {
+            commands.truncate(1);
+        }
+        // The Raft log orders the users of a group and the indexes of a cluster.
+        let is_shared = self.recipe.is_cluster() || cell.has("users");
+        let is_separate = |command: &Command| {
+            let is_definition = command.spec.keys.is_empty()
+                && !is_message(command)
+                && !command.spec.flags.contains(CommandFlags::READONLY);
+            is_definition && (is_shared || !self.recipe.has("definitions-in-transactions"))
+        };
+        if let Some(at) = commands.iter().position(is_separate) {
+            (form, commands) = (Form::Plain, vec![commands.swap_remove(at)]);
+        }
+        if form == Form::Watched {
+            let mut reads = cell.key_reads(&cell.key(0, rng));
+            // A change of a consumer group does not touch its key.
+            reads.retain(|read| read.key_indices() == [1]);
+            commands.insert(0, reads.swap_remove(rng.usize(..reads.len())));
+        }
+        let is_slow = self.recipe.has("slow-scripts") && rng.u8(..4) == 0;
+        let delay = if is_slow { 300_000 } else { 0 };
+        Operation { db, delay, ..Operation::new(Some(cell.id), form, commands) }
+    }
+
+    fn command(&self, cell: &Cell, wall_ms: u64, rng: &mut Rng) -> Command {
+        loop {
+            let is_extra = rng.u8(..8) == 0;
+            let index = rng.usize(..if is_extra { cell.themes.len() } else { cell.keys.len() });
+            let theme = &cell.themes[index];
+            let is_generic = rng.u8(..8) == 0 && !cell.all_keys().is_empty();
+            let group = if is_generic { Some(CommandGroup::Generic) } else { theme.group };
+            let syntaxes =
+                Vec::from_iter(self.syntaxes.iter().filter(|it| Some(it.0.group) == group));
+            let queries =
+                if self.recipe.has("concurrent-queries") { theme.cell_reads } else { &[] };
+            let templates = [theme.templates, queries].concat();
+            if syntaxes.is_empty() && templates.is_empty() && !cell.all_keys().is_empty() {
+                return cell.key_reads(&cell.key(index, rng)).swap_remove(2);
+            }
+            let choice = rng.usize(..syntaxes.len() + templates.len());
+            let command = match syntaxes.get(choice) {
+                None => cell.command(templates[choice - syntaxes.len()], index, rng),
+                Some((spec, arguments)) => {
+                    let args = spec.name.split('|').map(Vec::from).collect();
+                    let mut builder = Builder { mix: self, cell, index, spec, wall_ms, args };
+                    builder.push_all(arguments, rng);
+                    Command { spec, args: builder.args }
+                }
+            };
+            if self.is_judgeable(&command, cell) {
+                return command;
+            }
+        }
+    }
+
+    fn is_judgeable(&self, command: &Command, cell: &Cell) -> bool {
+        let is_own = |index: &usize| {
+            cell.all_keys().iter().any(|key| key.as_bytes() == command.args[*index])
+        };
+        let syntax = command.spec.syntax;
+        // A key with an expiry time may be evicted, which no client would see.
+        let may_expire =
+            command.spec.writes() && (syntax.contains("seconds") || syntax.contains("period"));
+        // Valkey, and so EagleDB, takes a start without an end.
+        let is_extension = lists("bitcount", command.spec.name) && command.args.len() == 3;
+        let is_missing = |(words, ingredient): &(&str, &str)| {
+            !self.recipe.has(ingredient) && words.split(' ').any(|word| command.has_word(word))
+        };
+        let is_unfit = NEEDS.iter().any(is_missing)
+            || is_extension && self.recipe.has("redis")
+            || may_expire && self.recipe.has("eviction");
+        command.key_indices().iter().all(is_own) && !is_unfit
+    }
+
+    /// A command that belongs to no cell. Its reply is not judged.
+    pub(crate) fn inspection(known: &BTreeSet<String>, rng: &mut Rng) -> Words {
+        let specs = drawable().filter(|spec| !is_for_cells(spec) && known.contains(spec.name));
+        let spec = rng.choice(Vec::from_iter(specs)).expect("a command");
+        let grammar = CommandGenerator::new(std::iter::empty(), 3, 0);
+        let mut args = spec.name.split('|').map(Vec::from).collect();
+        syntax::parse(spec.syntax).iter().for_each(|it| grammar.push_argument(rng, it, &mut args));
+        args
+    }
+}
+
+/// Draws the arguments of one command. Most of them are valid, and collide with those of others.
+struct Builder<'a> {
+    mix: &'a CommandMix,
+    cell: &'a Cell,
+    /// The index of the cell's theme.
+    index: usize,
+    spec: &'static CommandSpec,
+    wall_ms: u64,
+    args: Words,
+}
+
+impl Builder<'_> {
+    fn push_all(&mut self, arguments: &[ArgSyntax], rng: &mut Rng) {
+        // An argument such as `numkeys` gives the length of the next list.
+        let mut announced = None;
+        for argument in arguments {
+            let is_excluded =
+                argument.kind == ArgKind::Pattern && self.spec.group == CommandGroup::Generic;
+            if argument.optional && (is_excluded || !self.is_drawable(argument) || rng.u8(..10) < 7)
+            {
+                continue;
+            }
+            let times = match argument.multiple {
+                true => announced.take().unwrap_or(rng.usize(1..=3)),
+                false => 1,
+            };
+            for nth in 0..times {
+                let token = argument.token.filter(|_| nth == 0 || argument.repeats_token);
+                self.args.extend(token.map(Vec::from));
+                if lists("numkeys numfields numids", argument.name) {
+                    self.args.push(announced.insert(rng.usize(1..=3)).to_string().into());
+                } else {
+                    self.push_value(argument, rng);
+                }
+            }
+        }
+    }
+
+    fn is_drawable(&self, argument: &ArgSyntax) -> bool {
+        let is_too_new = argument.since.is_some_and(|since| is_older("8.8.0", since));
+        let needs = |part: &ArgSyntax| argument.kind == ArgKind::Block && !part.optional;
+        let is_excluded = is_too_new && self.mix.recipe.has("redis")
+            || argument.token.is_some_and(|token| lists(EXCLUDED_OPTIONS, token));
+        !is_excluded && argument.children.iter().all(|part| !needs(part) || self.is_drawable(part))
+    }
+
+    fn push_value(&mut self, argument: &ArgSyntax, rng: &mut Rng) {
+        match argument.kind {
+            ArgKind::PureToken => {}
+            ArgKind::OneOf => {
+                let choices =
+                    Vec::from_iter(argument.children.iter().filter(|it| self.is_drawable(it)));
+                let choice =
+                    ArgSyntax { optional: false, ..choices[rng.usize(..choices.len())].clone() };
+                self.push_all(&[choice], rng);
+            }
+            // As many IDs as keys.
+            ArgKind::Block if argument.name == "streams" => {
+                let count = rng.usize(1..=2);
+                for part in &argument.children {
+                    (0..count).for_each(|_| self.push_value(part, rng));
+                }
+            }
+            ArgKind::Block => self.push_all(&argument.children, rng),
+            ArgKind::Key => self.args.push(self.cell.key(self.index, rng).into()),
+            _ => {
+                let value = self.value(argument, rng);
+                self.args.push(value);
+            }
+        }
+    }
+
+    fn value(&self, argument: &ArgSyntax, rng: &mut Rng) -> Vec<u8> {
+        let (name, recipe) = (argument.name, &self.mix.recipe);
+        let own = self.cell.themes[self.index];
+        let own = if own.group == Some(self.spec.group) { own.samples } else { &[] };
+        if let Some((_, values)) = SAMPLES.iter().chain(own).find(|(known, _)| *known == name) {
+            return self.cell.expand(values[rng.usize(..values.len())], self.index, rng);
+        }
+        let is_json = self.spec.group == CommandGroup::Json;
+        let number = match argument.kind {
+            ArgKind::String if is_json && name == "path" => return json_path(rng),
+            ArgKind::String if is_json && name == "value" => return documents::value(rng),
+            _ if name.ends_with("db") => i64::from(recipe.has("two-databases") && rng.bool()),
+            ArgKind::UnixTime => {
+                let ms = self.wall_ms as i64 + [-5000, 1000, 3000, 1_000_000][rng.usize(..4)];
+                if name.contains("milli") { ms } else { ms / 1000 }
+            }
+            _ if name == "milliseconds" => [500, 2000, 1_000_000][rng.usize(..3)],
+            _ if recipe.has("odd-arguments") && rng.u8(..12) == 0 => {
+                let plain =
+                    ArgSyntax { token: None, optional: false, multiple: false, ..argument.clone() };
+                let mut values = Words::new();
+                self.mix.grammar.push_argument(rng, &plain, &mut values);
+                return values.swap_remove(0);
+            }
+            ArgKind::Double if rng.u8(..4) == 0 => return "1.5".into(),
+            ArgKind::Integer | ArgKind::Double => INTEGERS[rng.usize(..INTEGERS.len())],
+            _ if recipe.has("large-values")
+                && lists("value element", name)
+                && rng.u8(..10) == 0 =>
+            {
+                let len = LENGTHS[rng.usize(..LENGTHS.len())];
+                return format!("{:09},", rng.u32(..1_000_000_000)).repeat(len / 10).into();
+            }
+            _ => {
+                return self.cell.expand(
+                    if rng.u8(..4) == 0 { "$n" } else { "$m" },
+                    self.index,
+                    rng,
+                );
+            }
+        };
+        number.to_string().into()
+    }
+}
+
+/// A path of any kind, or one into the document that the type's samples create.
+fn json_path(rng: &mut Rng) -> Vec<u8> {
+    let element =
+        format!("$.f10000{}{}", rng.u8(..2), ["", "[0]", "[1]", "[2]", "[3]"][rng.usize(..5)]);
+    if rng.bool() { documents::path(rng) } else { element.into() }
+}

@@ -1,0 +1,484 @@
+//! The servers of a world: how they are configured, started, supervised and healed.
+//!
+//! It waits only for what the manual tells operators to wait for, because any other wait hides
+//! faults.
+
+use std::{
+    collections::BTreeSet,
+    env,
+    os::unix::process::ExitStatusExt as _,
+    path::{Path, PathBuf},
+    process::ExitStatus,
+    sync::mpsc::Sender,
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_pmem::test_hooks::{MARKS, MARKS_VARIABLE, MarkAction, MarkFile, SIZES, SIZES_VARIABLE};
+use eagle_resp::RespValue;
+use eagle_tests::{
+    clock::TestClock, cluster::text, failing_call::CallPlan, http, machine::TestMachine,
+    process::eagledb_path,
+};
+use fastrand::Rng;
+
+use crate::{
+    Checked,
+    cell::TAGS,
+    connection::{Connection, PASSWORD, loopback, wait_for},
+    directives,
+    history::Round,
+    links::Links,
+    node::{Node, PORTS_PER_NODE},
+    operation::now,
+    recipe::{CLUSTER, GROUP, REPLICAS, REPLICATED_CLUSTER, Recipe, SINGLE},
+    replies::{self, Permit},
+    statistics,
+};
+
+pub(crate) const NODES_MAX: u16 = 4;
+/// The node timeout of the worlds whose faults need a failover. The others have an hour.
+pub(crate) const NODE_TIMEOUT_MS: u64 = 1000;
+const BUS_OFFSET: u16 = 10_000;
+/// For how long all nodes may be ready while writes fail. They learn of a failure with a delay.
+const FALSE_READINESS_MAX: Duration = Duration::from_secs(10);
+
+/// The names that the program under test knows.
+#[derive(Default)]
+pub(crate) struct Vocabulary {
+    pub commands: BTreeSet<String>,
+    pub directives: BTreeSet<String>,
+}
+
+/// A node, with the means to inject faults into it.
+pub(crate) struct Host {
+    pub node: Node,
+    pub machine: TestMachine,
+    pub marks: MarkFile,
+    pub calls: CallPlan,
+    /// The node that a plain replica follows.
+    pub follows: Option<usize>,
+}
+
+pub(crate) struct Deployment<'a> {
+    pub recipe: &'a Recipe,
+    pub vocabulary: &'a Vocabulary,
+    pub top: PathBuf,
+    pub hosts: Vec<Host>,
+    pub clock: TestClock,
+    pub links: Links,
+    pub rng: Rng,
+    /// The directives that all nodes have.
+    pub shared_config: Vec<String>,
+    /// The current round, without the clients' records.
+    pub round: Round,
+    /// Directives that override all others until the round ends.
+    pub overrides: Vec<String>,
+    /// The commands that end the faults of this round on each node.
+    pub undo: Vec<String>,
+    /// Makes the clients send their next operations at once.
+    pub bursts: Option<Sender<()>>,
+    /// The times before and after a snapshot that is yet to be audited.
+    pub snapshot: Option<(u64, u64)>,
+    pub has_short_timeout: bool,
+}
+
+impl<'a> Deployment<'a> {
+    pub(crate) fn new(
+        recipe: &'a Recipe,
+        vocabulary: &'a Vocabulary,
+        top: &Path,
+        port: u16,
+        shared_config: Vec<String>,
+    ) -> Self {
+        let mut rng = recipe.rng("deployment");
+        let count = match recipe.shape() {
+            SINGLE => 1,
+            REPLICAS => rng.usize(2..=3),
+            REPLICATED_CLUSTER => 4,
+            _ => 3,
+        };
+        let can_lose_power = recipe.has_any("power-loss host-power-loss unsynced-power-loss");
+        let hosts = (0..count).map(|nth| {
+            let node = Node::new(top, &format!("n{nth}"), port + nth as u16 * PORTS_PER_NODE);
+            Host {
+                machine: TestMachine::new(node.file("machine"), can_lose_power),
+                marks: MarkFile::create(&node.file("marks")).expect("a writable folder"),
+                calls: CallPlan::new(None),
+                follows: (recipe.shape() == REPLICAS && nth > 0).then(|| rng.usize(..nth)),
+                node,
+            }
+        });
+        let (mut hosts, mut links) = (Vec::from_iter(hosts), Links::default());
+        let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
+        for (from, to) in pairs.filter(|(from, to)| from != to && recipe.has("cut-link")) {
+            for target in [hosts[to].node.port, hosts[to].node.port + BUS_OFFSET] {
+                let proxy = links.add_proxy((from, to), target);
+                hosts[from].machine.redirected_ports.push((target, proxy));
+            }
+        }
+        Self {
+            recipe,
+            vocabulary,
+            top: top.into(),
+            hosts,
+            clock: TestClock::new(),
+            links,
+            rng,
+            shared_config,
+            round: Round::default(),
+            overrides: Vec::new(),
+            undo: Vec::new(),
+            bursts: None,
+            snapshot: None,
+            has_short_timeout: false,
+        }
+    }
+
+    pub(crate) fn node(&self, index: usize) -> &Node {
+        &self.hosts[index].node
+    }
+
+    pub(crate) fn all(&self) -> std::ops::Range<usize> {
+        0..self.hosts.len()
+    }
+
+    pub(crate) fn trace(&mut self, text: impl Into<String>) {
+        self.round.trace.push((now(), text.into()));
+    }
+
+    /// Sends a command to a node, and records its reply.
+    pub(crate) fn ask(&mut self, index: usize, line: &str) -> Option<RespValue> {
+        let reply = self.node(index).ask(line);
+        let shown = reply.as_ref().map_or("no reply".into(), replies::show);
+        self.trace(format!("n{index}: {line:.200} => {shown:.200}"));
+        reply
+    }
+
+    pub(crate) fn succeeds(&mut self, index: usize, line: &str) -> bool {
+        self.ask(index, line).is_some_and(|reply| !matches!(reply, RespValue::Error(_)))
+    }
+
+    /// Lets the clients send, and returns at a random moment of their operations.
+    pub(crate) fn await_burst(&mut self) {
+        self.bursts.iter().for_each(|bursts| _ = bursts.send(()));
+        thread::sleep(Duration::from_micros([100, 500, 1000, 2000, 5000][self.rng.usize(..5)]));
+    }
+
+    /// Sleeps for one of these numbers of milliseconds.
+    pub(crate) fn sleep(&mut self, choices: &[u64]) {
+        thread::sleep(Duration::from_millis(choices[self.rng.usize(..choices.len())]));
+    }
+
+    pub(crate) fn is_primary(&self, index: usize) -> bool {
+        self.node(index).probe("/primary")
+    }
+
+    /// A random primary, or else any node.
+    pub(crate) fn primary(&mut self) -> usize {
+        let primaries = Vec::from_iter(self.all().filter(|index| self.is_primary(*index)));
+        self.rng.choice(primaries).unwrap_or(self.rng.usize(self.all()))
+    }
+
+    /// A random node, which is mostly a primary.
+    pub(crate) fn victim(&mut self) -> usize {
+        if self.rng.u8(..3) == 0 { self.rng.usize(self.all()) } else { self.primary() }
+    }
+
+    /// The directives that the ingredients require. They come after the drawn ones.
+    fn required_config(&mut self, index: usize) -> Vec<String> {
+        let (recipe, node) = (self.recipe, &self.hosts[index].node);
+        let mut rng =
+            if recipe.has("changing-shards") { self.rng.fork() } else { recipe.rng(&node.name) };
+        let shards = if recipe.has("shards") { [1, 2, 3, 4, 4, 5][rng.usize(..6)] } else { 1 };
+        let seeds = self.hosts.iter().map(|host| format!(" 127.0.0.1:{}", host.node.port));
+        let timeout = if self.has_short_timeout { NODE_TIMEOUT_MS } else { 3_600_000 };
+        let membership =
+            format!("cluster-node-timeout {timeout}\ncluster-join{}", String::from_iter(seeds));
+        let primary = self.hosts[index].follows.map(|primary| self.node(primary).port);
+        let password =
+            if recipe.has("password") { format!(">{PASSWORD}") } else { "nopass".into() };
+        let rows = [
+            (
+                true,
+                format!(
+                    "admin-port {}\nshards {shards}\nspin-us 0\npin-cores no",
+                    node.admin_port()
+                ),
+            ),
+            (true, format!("user app on {password} ~* &* +@all")),
+            (recipe.shape() == GROUP, format!("failover-group main\n{membership}")),
+            (
+                recipe.is_cluster(),
+                format!("cluster-enabled yes\ncluster-share-scripts yes\n{membership}"),
+            ),
+            (primary.is_some(), format!("replicaof 127.0.0.1 {}", primary.unwrap_or(0))),
+            (recipe.has("primary-port"), format!("primary-port {}", node.primary_port())),
+            (recipe.has("password"), format!("requirepass {PASSWORD}\nmasterauth {PASSWORD}")),
+            (recipe.has("backup"), format!("backup-url \"{}\"", self.backup_url())),
+            (recipe.has("pmem"), "pool dax-emulated".into()),
+            (!recipe.has("pmem"), "pool file".into()),
+            (recipe.has("tiering"), "tiering yes\nmaxmemory 64mb".into()),
+            (recipe.has("busy-scripts"), "busy-reply-threshold 1".into()),
+            (recipe.has_any("sync-always power-loss"), "sync always".into()),
+            (
+                recipe.has_any("power-loss host-power-loss unsynced-power-loss"),
+                "io-backend epoll".into(),
+            ),
+            (
+                !recipe.has("default-pipeline-order")
+                    && self.vocabulary.directives.contains("pipeline-order"),
+                "pipeline-order strict".into(),
+            ),
+        ];
+        let lines = rows.into_iter().filter_map(|(applies, lines)| applies.then_some(lines));
+        let extra = env::var("EAGLE_SWARM_CONFIG").unwrap_or_default().replace(';', "\n");
+        lines.chain(self.overrides.clone()).chain([extra]).collect()
+    }
+
+    pub(crate) fn backup_url(&self) -> String {
+        format!("file://{}/backup", self.top.display())
+    }
+
+    /// Directives that a node may take now, unless an ingredient requires another value.
+    pub(crate) fn draw_directives(&mut self, index: usize) -> Vec<String> {
+        let required = self.required_config(index).join("\n");
+        let mut lines =
+            directives::draw_for_node(self.recipe, &self.vocabulary.directives, &mut self.rng);
+        lines.retain(|line| {
+            required.lines().all(|it| it.split(' ').next() != line.split(' ').next())
+        });
+        lines
+    }
+
+    /// Starts a node with a new configuration.
+    pub(crate) fn start(&mut self, index: usize) {
+        let drawn = self.draw_directives(index);
+        let lines = [self.shared_config.clone(), drawn, self.required_config(index)].concat();
+        self.node(index).write_config(&lines);
+        self.trace(format!("n{index}: configured with {}", lines.join("; ").replace('\n', "; ")));
+        self.start_as_configured(index);
+    }
+
+    pub(crate) fn start_as_configured(&mut self, index: usize) {
+        let share = if self.recipe.has("small-sizes") { self.rng.f64() } else { 0.0 };
+        let mut sizes = String::new();
+        for size in SIZES {
+            if self.rng.f64() < share {
+                let value = size.smallest << [0, 0, 1, 3][self.rng.usize(..4)];
+                sizes += &format!("{}={} ", size.name, value.min(size.default));
+            }
+        }
+        self.trace(format!("n{index}: starts with {sizes}"));
+        let host = &mut self.hosts[index];
+        let mut variables =
+            [host.machine.variables(), host.calls.variables(&host.node.dir)].concat();
+        let libraries = [TestMachine::library(), CallPlan::library(), TestClock::library()];
+        variables.push(("LD_PRELOAD", libraries.join(" ")));
+        variables.push((SIZES_VARIABLE, sizes));
+        variables.push((MARKS_VARIABLE, host.node.file("marks").display().to_string()));
+        host.node.start(&eagledb_path(), &self.clock, &variables);
+        statistics::count("starts");
+    }
+
+    pub(crate) fn kill(&mut self, index: usize) -> Checked {
+        let status = self.hosts[index].node.kill();
+        self.trace(format!("n{index}: killed"));
+        status.filter(|it| it.signal() != Some(9)).map_or(Ok(()), |it| self.judge_exit(index, it))
+    }
+
+    /// Stops a node as an operator does. A signal that is ignored is repeated, as the manual says.
+    pub(crate) fn stop(&mut self, index: usize) -> Checked {
+        self.trace(format!("n{index}: stops"));
+        if self.rng.bool() || self.node(index).ask("SHUTDOWN").is_some() {
+            self.node(index).signal("TERM");
+        }
+        let mut signalled = Instant::now();
+        let status = wait_for(|| {
+            if signalled.elapsed() > Duration::from_secs(12)
+                || Connection::open(self.node(index).port, 2)
+                    .is_some_and(|_| signalled.elapsed() > Duration::from_secs(3))
+            {
+                self.node(index).signal("TERM");
+                signalled = Instant::now();
+            }
+            let node = &mut self.hosts[index].node;
+            let status =
+                if node.is_running() { node.take_exit() } else { Some(ExitStatus::default()) };
+            Ok(status.ok_or(format!("a stop does not end: n{index}")))
+        })?;
+        // The signal may come before the server has a handler for it.
+        if status.success() || status.signal() == Some(15) {
+            Ok(())
+        } else {
+            self.judge_exit(index, status)
+        }
+    }
+
+    fn judge_exit(&mut self, index: usize, status: ExitStatus) -> Checked {
+        self.trace(format!("n{index}: has ended with {status}"));
+        let is_orderly = status.code() == Some(1) || status.signal() == Some(9);
+        if is_orderly && self.round.permits.contains(&Permit::Exit) {
+            return Ok(());
+        }
+        self.check_logs()?;
+        Err(format!("an exit without a cause: {status}\n{}", self.node(index).log_tail()))
+    }
+
+    /// Fails if a process has crashed.
+    pub(crate) fn check_logs(&self) -> Checked {
+        for log in self.hosts.iter().map(|host| host.node.log()) {
+            if let Some(at) = log.find("panicked") {
+                return Err(format!("a crash: {:.600}", &log[at..]));
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts the nodes that have ended, as a supervisor does.
+    pub(crate) fn supervise(&mut self) -> Checked {
+        for index in self.all() {
+            if let Some(status) = self.hosts[index].node.take_exit() {
+                self.judge_exit(index, status)?;
+                self.start(index);
+            }
+        }
+        Ok(())
+    }
+
+    /// Supervises the nodes until a condition holds.
+    pub(crate) fn wait_until(
+        &mut self,
+        failure: &str,
+        mut holds: impl FnMut(&mut Self) -> bool,
+    ) -> Checked {
+        wait_for(|| {
+            self.supervise()?;
+            Ok(holds(self).then_some(()).ok_or_else(|| failure.to_owned()))
+        })
+    }
+
+    /// Repeats a command until it succeeds.
+    pub(crate) fn insist(&mut self, index: usize, line: &str) -> Checked {
+        self.wait_until(&format!("a command never succeeds: {line:.24}"), |it| {
+            it.succeeds(index, line)
+        })
+    }
+
+    pub(crate) fn id(&mut self, index: usize) -> String {
+        self.node(index).ask("CLUSTER MYID").as_ref().map(text).unwrap_or_default()
+    }
+
+    pub(crate) fn info(&self, index: usize, section: &str, field: &str) -> Option<String> {
+        Connection::open(self.node(index).port, 2)?.info(section, field)
+    }
+
+    /// Starts all nodes, and forms the deployment as the manual describes.
+    pub(crate) fn form(&mut self) -> Checked {
+        self.all().for_each(|index| self.start(index));
+        if self.recipe.is_cluster() {
+            let known = format!("cluster_known_nodes:{}", self.hosts.len());
+            let knows_all =
+                |node: &Node| node.ask("CLUSTER INFO").is_some_and(|it| text(&it).contains(&known));
+            self.wait_until("no cluster forms", |it| {
+                it.hosts.iter().all(|host| knows_all(&host.node))
+            })?;
+            let primaries = if self.recipe.shape() == CLUSTER { 3 } else { 2 };
+            for index in self.all() {
+                let (first, next) = (index * 16384 / primaries, (index + 1) * 16384 / primaries);
+                let line = match index.checked_sub(primaries) {
+                    None => format!("CLUSTER ADDSLOTSRANGE {first} {}", next - 1),
+                    Some(primary) => format!("CLUSTER REPLICATE {}", self.id(primary)),
+                };
+                self.insist(index, &line)?;
+            }
+        }
+        self.heal()?;
+        let (section, field, value) = match self.recipe.shape() {
+            _ if self.recipe.has("backup") => ("persistence", "eagle_backup_state", "ok"),
+            REPLICATED_CLUSTER => ("replication", "eagle_replicas_in_sync", "1"),
+            _ => return Ok(()),
+        };
+        self.wait_until(&format!("{field} does not become {value}"), |it| {
+            let mut primaries = it.all().filter(|index| it.is_primary(*index));
+            primaries.all(|index| it.info(index, section, field).is_some_and(|it| it == value))
+        })
+    }
+
+    /// Whether the keys of all cells can be written.
+    pub(crate) fn accepts_writes(&self) -> bool {
+        let tags = if self.recipe.is_cluster() { &TAGS[..] } else { &TAGS[..1] };
+        let ok = Some(RespValue::Simple("OK".into()));
+        let running = || self.hosts.iter().filter(|host| host.node.is_running());
+        tags.iter()
+            .all(|(tag, _)| running().any(|host| host.node.ask(&format!("SET {tag}probe 1")) == ok))
+    }
+
+    fn unready(&self) -> Option<usize> {
+        self.all().find(|index| !self.node(*index).probe("/ready"))
+    }
+
+    /// Ends all faults, and waits until all nodes are ready. A write must then succeed.
+    pub(crate) fn heal(&mut self) -> Checked {
+        self.links.cut([]);
+        self.overrides.clear();
+        for host in &self.hosts {
+            host.calls.disarm();
+            (0..MARKS.len()).for_each(|mark| _ = host.marks.set_action(mark, MarkAction::None));
+        }
+        for line in std::mem::take(&mut self.undo) {
+            self.all().try_for_each(|index| self.insist(index, &line))?;
+        }
+        let mut ready_since = None;
+        wait_for(|| {
+            self.supervise()?;
+            if let Some(index) = self.unready() {
+                ready_since = None;
+                let reason =
+                    http::get(loopback(self.node(index).admin_port()), "/ready").map(|it| it.body);
+                let reason = reason.unwrap_or_default().replace(char::is_whitespace, " ");
+                return Ok(Err(format!("a node does not become ready: {reason}\nn{index}")));
+            }
+            if self.accepts_writes() && self.unready().is_none() {
+                return Ok(Ok(()));
+            }
+            let failure = "all nodes are ready, but writes fail".to_owned();
+            let is_late = ready_since.get_or_insert(Instant::now()).elapsed() > FALSE_READINESS_MAX;
+            if is_late { Err(failure) } else { Ok(Err(failure)) }
+        })?;
+        self.trace("all are ready");
+        Ok(())
+    }
+
+    /// Waits until the loss of any one node can be survived.
+    pub(crate) fn await_redundancy(&mut self) -> Checked {
+        if self.recipe.has("trust-in-ready") || self.recipe.shape() & (SINGLE | REPLICAS) != 0 {
+            return Ok(());
+        }
+        // A replaced node is listed until its successor has taken its place.
+        let has_voters = |node: &Node, count: usize| {
+            let health = http::get_as(
+                loopback(node.admin_port()),
+                "/health",
+                &format!("default:{PASSWORD}"),
+            );
+            let health = health.map(|it| it.body).unwrap_or_default();
+            health.matches("\"votes\"").count() == count
+                && health.matches("\"votes\": true").count() >= 3
+        };
+        self.wait_until("there are too few voters", |it| {
+            it.hosts.iter().all(|host| has_voters(&host.node, it.hosts.len()))
+        })?;
+        // A change of voters has two steps. A later entry commits only after both.
+        self.insist(0, &format!("SCRIPT LOAD return({})", now()))
+    }
+}
+
+impl Drop for Deployment<'_> {
+    fn drop(&mut self) {
+        for (mark, name) in MARKS.iter().enumerate() {
+            let count = self.hosts.iter().map(|host| host.marks.count(mark)).sum();
+            statistics::add(&format!("{}{name}", statistics::MARK), count);
+        }
+    }
+}

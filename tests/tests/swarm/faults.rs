@@ -1,0 +1,360 @@
+//! What can go wrong. Each fault says what it permits. This table mirrors
+//! `deploy/manual/failures.md`: no fault may lose an acknowledged write, unless it records a
+//! [`Loss`].
+
+use std::{fs, os::unix::fs::FileExt as _, time::Duration};
+
+use eagle_pmem::test_hooks::{MARKS, MarkAction};
+use eagle_resp::RespValue;
+use eagle_tests::{failing_call::CallFault, machine::files_below};
+
+use crate::{
+    Checked,
+    deployment::{Deployment, NODE_TIMEOUT_MS},
+    history::Loss,
+    operation::now,
+    operators,
+    recipe::{ALL, GROUP, REPLICAS, SINGLE, Shapes, UNSHARDED, WITH_FAILOVER},
+    replies::{
+        self,
+        Permit::{self, Busy, Disconnect, DiskError, Exit, NoMemory, NoRights, Outage},
+    },
+};
+
+/// Which other events may happen in the same round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Overlap {
+    Any,
+    /// It needs all nodes to be ready. Others may follow.
+    First,
+    Alone,
+}
+
+/// A fault, or something that an operator does.
+pub(crate) struct Event {
+    pub name: &'static str,
+    pub shapes: Shapes,
+    pub overlap: Overlap,
+    pub permits: &'static [Permit],
+    pub run: fn(&mut Deployment<'_>) -> Checked,
+}
+
+pub(crate) const fn event(
+    name: &'static str,
+    shapes: Shapes,
+    overlap: Overlap,
+    permits: &'static [Permit],
+    run: fn(&mut Deployment<'_>) -> Checked,
+) -> Event {
+    Event { name, shapes, overlap, permits, run }
+}
+
+const FAILING_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory];
+
+/// It also ends each world.
+pub(crate) const KILL_ALL: Event = event("kill-all", ALL, Overlap::Any, &[Outage], kill_all);
+
+pub(crate) const FAULTS: &[Event] = &[
+    KILL_ALL,
+    event("kill", ALL, Overlap::Any, &[Outage], kill),
+    event("kill-during-start", ALL, Overlap::Any, &[Outage], kill_during_start),
+    event("kill-at-mark", ALL, Overlap::Any, &[Outage, Exit], |it| arm_marks(it, MarkAction::Kill)),
+    event("delay-at-mark", ALL, Overlap::Any, &[], |it| {
+        arm_marks(it, MarkAction::Sleep(Duration::from_millis(30)))
+    }),
+    event("kill-at-call", ALL, Overlap::Any, &[Outage, Exit], |it| arm_call(it, true)),
+    event("failing-call", ALL, Overlap::Any, FAILING_DISK, |it| arm_call(it, false)),
+    event("pause", ALL, Overlap::Any, &[Outage], pause),
+    event("cut-link", ALL & !SINGLE, Overlap::Any, &[Outage], cut_link),
+    event("node-loss", WITH_FAILOVER, Overlap::First, &[Outage], lose_node),
+    event("disk-loss", REPLICAS | WITH_FAILOVER, Overlap::First, &[Outage], lose_disk),
+    // Its worlds have `sync always`.
+    event("power-loss", ALL, Overlap::Any, &[Outage], |it| {
+        let nodes = if it.rng.bool() { it.all().collect() } else { vec![it.victim()] };
+        lose_power(it, &nodes).map(drop)
+    }),
+    event("host-power-loss", WITH_FAILOVER, Overlap::First, &[Outage], |it| {
+        it.await_redundancy()?;
+        let victim = it.victim();
+        lose_power(it, &[victim]).map(drop)
+    }),
+    event("unsynced-power-loss", ALL, Overlap::Alone, &[Outage], lose_unsynced_writes),
+    event("disk-error", ALL, Overlap::Any, FAILING_DISK, |it| {
+        let fault =
+            ["FAIL-WRITE 5", "FAIL-WRITE 28", "FAIL-SYNC 5", "SHORT-WRITE"][it.rng.usize(..4)];
+        storage_fault(it, fault, &[0, 50, 1200])
+    }),
+    event("lasting-disk-error", SINGLE | REPLICAS, Overlap::First, FAILING_DISK, fail_disk_visibly),
+    event("slow-disk", ALL, Overlap::Any, &[], |it| storage_fault(it, "DELAY-SYNC 20", &[0, 50])),
+    event("full-disk", ALL, Overlap::Any, FAILING_DISK, |it| {
+        storage_fault(it, "ENOSPC-GROWTH", &[0])?;
+        operators::write_ballast(it)
+    }),
+    event("bad-sector", GROUP, Overlap::First, FAILING_DISK, damage_sector),
+    event("memory-limit", ALL, Overlap::Any, &[NoMemory], |it| {
+        limit(it, "maxmemory", "used_memory")
+    }),
+    event("pool-limit", ALL, Overlap::Any, &[NoMemory], |it| {
+        limit(it, "pool-size-max", "log_data_bytes")
+    }),
+    // The cells of its worlds have no expiry times, so only the ballast may be evicted.
+    event("eviction", ALL, Overlap::Any, &[NoMemory], |it| {
+        let policy = ["lru", "lfu", "random", "ttl"][it.rng.usize(..4)];
+        set_for_round(it, "maxmemory-policy", &format!("volatile-{policy}"), "noeviction");
+        limit(it, "maxmemory", "used_memory")
+    }),
+    event("lost-rights", ALL, Overlap::Any, &[NoRights], |it| {
+        it.undo.push("ACL SETUSER app +@all".into());
+        during_burst(it, &["ACL SETUSER app -@write", "ACL SETUSER app +@all"])
+    }),
+    event("client-kill", ALL, Overlap::Any, &[Disconnect], |it| {
+        during_burst(it, &["CLIENT KILL USER app"])
+    }),
+    event("script-kill", UNSHARDED, Overlap::Any, &[Busy], |it| {
+        during_burst(it, &["SCRIPT KILL", "FUNCTION KILL", "SCRIPT KILL", "FUNCTION KILL"])
+    }),
+    event("replica-kill", REPLICAS | WITH_FAILOVER, Overlap::Any, &[Outage], |it| {
+        let lines = ["DEBUG CHANGE-REPL-ID", "CLIENT KILL TYPE replica"];
+        let first = it.rng.usize(..2);
+        during_burst(it, &lines[first..])
+    }),
+];
+
+/// Sends commands to one node, each while the clients are active.
+pub(crate) fn during_burst(it: &mut Deployment<'_>, lines: &[&str]) -> Checked {
+    let victim = it.victim();
+    for line in lines {
+        it.await_burst();
+        it.ask(victim, line);
+    }
+    Ok(())
+}
+
+fn kill(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    it.await_burst();
+    it.kill(victim)?;
+    it.sleep(&[0, 0, 20, 2 * NODE_TIMEOUT_MS * u64::from(it.hosts.len() > 2)]);
+    it.start(victim);
+    Ok(())
+}
+
+fn kill_all(it: &mut Deployment<'_>) -> Checked {
+    it.await_burst();
+    it.hosts.iter().for_each(|host| host.node.signal("KILL"));
+    it.all().try_for_each(|index| it.kill(index))?;
+    let mut order = Vec::from_iter(it.all());
+    it.rng.shuffle(&mut order);
+    for index in order {
+        it.start(index);
+        it.sleep(&[0, 0, 100]);
+    }
+    Ok(())
+}
+
+fn kill_during_start(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    it.await_burst();
+    for _ in 0..it.rng.u8(2..5) {
+        it.kill(victim)?;
+        it.start(victim);
+        it.sleep(&[10, 20, 30, 50, 80, 150]);
+    }
+    Ok(())
+}
+
+/// The action happens later in the round, at marks that this node has reached before, or at any.
+fn arm_marks(it: &mut Deployment<'_>, action: MarkAction) -> Checked {
+    let victim = it.victim();
+    for (mark, name) in MARKS.iter().enumerate() {
+        if it.rng.u8(..10) < if it.hosts[victim].marks.count(mark) > 0 { 2 } else { 4 } {
+            it.hosts[victim].marks.set_action(mark, action);
+            it.trace(format!("n{victim}: {action:?} at {name}"));
+        }
+    }
+    it.await_burst();
+    Ok(())
+}
+
+/// The fault happens later in the round: while the node serves, stops or starts.
+fn arm_call(it: &mut Deployment<'_>, kills: bool) -> Checked {
+    let verbs = ["", "", "", "write", "sync", "open", "read", "stat", "rename", "remove", "create"];
+    let (victim, call) = (it.victim(), format!("{}*", verbs[it.rng.usize(..verbs.len())]));
+    let most = if call.len() == 1 { 300 } else { 20 };
+    let fault = CallFault { call, nth: it.rng.u32(1..most), kills };
+    it.trace(format!("n{victim}: {fault}"));
+    it.hosts[victim].calls.arm(&fault);
+    it.await_burst();
+    match it.rng.u8(..3) {
+        0 => it.kill(victim)?,
+        1 => it.stop(victim)?,
+        _ => return Ok(()),
+    }
+    it.start(victim);
+    it.wait_until("a node does not start", |it| it.node(victim).probe("/started"))
+}
+
+/// Sleeps for less or more than the node timeout, while the clients keep sending.
+fn outlast(it: &mut Deployment<'_>) {
+    let total_ms =
+        [30, 300, 5 * NODE_TIMEOUT_MS / 2][it.rng.usize(..if it.hosts.len() > 1 { 3 } else { 1 })];
+    for _ in 0..5 {
+        it.sleep(&[total_ms / 5]);
+        it.await_burst();
+    }
+}
+
+fn pause(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    it.await_burst();
+    it.trace(format!("n{victim}: paused"));
+    it.node(victim).signal("STOP");
+    outlast(it);
+    it.node(victim).signal("CONT");
+    Ok(())
+}
+
+/// Cuts a node off from one other or all, in one direction or both, until the round ends.
+fn cut_link(it: &mut Deployment<'_>) -> Checked {
+    let (victim, only, directions) = (it.victim(), it.rng.usize(..8), it.rng.u8(..4));
+    let others =
+        it.all().filter(|other| *other != victim && (only >= it.hosts.len() || *other == only));
+    let pairs = others.flat_map(|other| [(victim, other), (other, victim)]);
+    let pairs = Vec::from_iter(
+        pairs.filter(|pair| directions > 1 || (pair.0 == victim) == (directions == 0)),
+    );
+    it.await_burst();
+    it.trace(format!("cut {pairs:?}"));
+    it.links.cut(pairs);
+    outlast(it);
+    if it.rng.bool() {
+        // The primary may die with writes that no replica has.
+        it.kill(victim)?;
+        it.start(victim);
+    }
+    it.links.cut([]);
+    Ok(())
+}
+
+/// The others must serve without it.
+fn lose_node(it: &mut Deployment<'_>) -> Checked {
+    it.await_redundancy()?;
+    let victim = it.victim();
+    it.await_burst();
+    it.kill(victim)?;
+    it.wait_until("the loss of one node is not survived", |it| it.accepts_writes())?;
+    it.await_burst();
+    it.start(victim);
+    Ok(())
+}
+
+fn lose_disk(it: &mut Deployment<'_>) -> Checked {
+    it.await_redundancy()?;
+    let victim = match it.recipe.shape() {
+        REPLICAS => it.all().rfind(|index| it.hosts[*index].follows.is_some()).expect("a replica"),
+        _ => it.victim(),
+    };
+    it.await_burst();
+    it.kill(victim)?;
+    it.node(victim).wipe();
+    it.sleep(&[0, 0, 2 * NODE_TIMEOUT_MS]);
+    it.start(victim);
+    Ok(())
+}
+
+/// Returns a time at which none of the nodes was running.
+fn lose_power(it: &mut Deployment<'_>, nodes: &[usize]) -> Checked<u64> {
+    it.await_burst();
+    nodes.iter().for_each(|index| it.node(*index).signal("KILL"));
+    for index in nodes.iter().copied() {
+        it.kill(index)?;
+        it.trace(format!("n{index}: has lost power"));
+        it.hosts[index].machine.lose_power(&it.hosts[index].node.dir, &mut it.rng);
+    }
+    let at = now();
+    nodes.iter().for_each(|index| it.start(*index));
+    Ok(at)
+}
+
+/// All writes before a `WAITAOF` are kept.
+fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
+    it.await_burst();
+    let kept_before = now();
+    let primaries = Vec::from_iter(it.all().filter(|index| it.is_primary(*index)));
+    let is_synced = |reply: RespValue| replies::parts(&reply)[0] == RespValue::Integer(1);
+    let expected = if it.recipe.is_cluster() { 6 - it.hosts.len() } else { 1 };
+    if primaries.len() == expected
+        && primaries.iter().all(|index| it.ask(*index, "WAITAOF 1 0 0").is_some_and(is_synced))
+    {
+        it.sleep(&[0, 5, 20]);
+        let at = lose_power(it, &Vec::from_iter(it.all()))?;
+        it.round.losses.push(Loss { kept_before, lost_after: at, at });
+    }
+    Ok(())
+}
+
+/// The fault lasts until the round ends, or for one of these times.
+fn storage_fault(it: &mut Deployment<'_>, fault: &str, times_ms: &[u64]) -> Checked {
+    let (victim, core) = (it.victim(), if it.rng.bool() { " 0" } else { "" });
+    it.await_burst();
+    if it.succeeds(victim, &format!("DEBUG STORAGE {fault}{core}")) {
+        it.undo.push("DEBUG STORAGE OFF".into());
+        it.await_burst();
+        it.sleep(times_ms);
+    }
+    Ok(())
+}
+
+fn fail_disk_visibly(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.primary();
+    if !it.succeeds(victim, "DEBUG STORAGE FAIL-SYNC 5") {
+        return Ok(());
+    }
+    it.undo.push("DEBUG STORAGE OFF".into());
+    it.ask(victim, "SET probe 1");
+    it.ask(victim, "WAITAOF 1 0 100");
+    it.wait_until("a node is ready although its disk fails", |it| !it.node(victim).probe("/ready"))
+}
+
+/// Overwrites a sector of a pool that is in use. A world has only one, so a sound copy remains.
+fn damage_sector(it: &mut Deployment<'_>) -> Checked {
+    let (victim, marker) = (it.victim(), it.top.join("damaged"));
+    if fs::File::create_new(marker).is_err() {
+        return Ok(());
+    }
+    it.await_redundancy()?;
+    if it.rng.bool() { it.kill(victim) } else { it.stop(victim) }?;
+    let mut pools = files_below(&it.node(victim).dir);
+    pools.retain(|path| path.extension().is_some_and(|it| it == "pool"));
+    let path = it.rng.choice(pools).expect("a pool");
+    let bytes = fs::read(&path).expect("a pool");
+    let used = bytes.chunks(512).enumerate().filter(|(_, sector)| **sector != [0; 512]);
+    let offset = it.rng.choice(Vec::from_iter(used)).expect("a header").0 * 512;
+    it.trace(format!("{} is damaged at {offset}", path.display()));
+    let file = fs::File::options().write(true).open(path).expect("a pool");
+    file.write_all_at(&[it.rng.u8(..2) * 0x55; 512], offset as u64).expect("a writable file");
+    it.start(victim);
+    Ok(())
+}
+
+/// Sets a directive on all nodes until the round ends.
+fn set_for_round(it: &mut Deployment<'_>, name: &str, value: &str, usual: &str) {
+    it.undo.push(format!("CONFIG SET {name} {usual}"));
+    it.all().for_each(|index| drop(it.ask(index, &format!("CONFIG SET {name} {value}"))));
+}
+
+/// Sets a limit near a figure of `INFO`, and writes beyond it.
+fn limit(it: &mut Deployment<'_>, name: &str, figure: &str) -> Checked {
+    operators::write_ballast(it)?;
+    let primary = it.primary();
+    let Some(used) = it.info(primary, "everything", figure).and_then(|it| it.parse::<u64>().ok())
+    else {
+        return Ok(());
+    };
+    let value = used * [80, 100, 110][it.rng.usize(..3)] / 100 + 1;
+    let usual = if name == "maxmemory" && it.recipe.has("tiering") { "64mb" } else { "0" };
+    set_for_round(it, name, &value.to_string(), usual);
+    // A start refuses a limit below the size of empty pools.
+    it.overrides.push(format!("{name} {}", value.max(5 << 20)));
+    operators::write_ballast(it)
+}

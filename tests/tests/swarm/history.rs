@@ -1,0 +1,139 @@
+//! What the clients of a world have seen, round by round.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use eagle_resp::RespValue;
+use eagle_shard::spec::CommandFlags;
+
+use crate::{
+    Checked,
+    operation::Operation,
+    replies::{self, Permit},
+};
+
+/// An operation with its outcome.
+#[derive(Clone, Debug)]
+pub(crate) struct Record {
+    pub operation: Operation,
+    /// Operations of one connection take effect in the order of their `sequence`.
+    pub connection: Option<u32>,
+    pub sequence: u32,
+    /// It took effect between these two times.
+    pub sent: u64,
+    pub ended: u64,
+    /// `None` if no reply arrived.
+    pub result: Option<RespValue>,
+    /// It may not have run at all.
+    pub is_optional: bool,
+    /// If it has not run, neither have the later operations of its connection.
+    pub ends_prefix: bool,
+    /// It was found blocked at `sent`, so none of its keys had anything for it then.
+    pub was_blocked: bool,
+}
+
+impl Record {
+    /// An operation that is not part of a pipeline.
+    pub(crate) fn single(
+        operation: Operation,
+        (sent, ended): (u64, u64),
+        result: RespValue,
+    ) -> Self {
+        let (connection, sequence, is_optional, ends_prefix, was_blocked) = Default::default();
+        let result = Some(result);
+        Self {
+            operation,
+            connection,
+            sequence,
+            sent,
+            ended,
+            result,
+            is_optional,
+            ends_prefix,
+            was_blocked,
+        }
+    }
+}
+
+/// A fault that may lose acknowledged writes. Each cell returns to a state that it has had.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Loss {
+    /// That state has all writes that were acknowledged before this time.
+    pub kept_before: u64,
+    /// It has none that were sent after this time.
+    pub lost_after: u64,
+    /// A time at which no server was running.
+    pub at: u64,
+}
+
+/// The messages of each channel.
+pub(crate) type Messages = BTreeMap<Vec<u8>, Vec<Vec<u8>>>;
+
+/// A period with faults, at whose end all is quiet and audited. The wall clock stands still in it.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    pub wall_ms: u64,
+    pub permits: BTreeSet<Permit>,
+    pub records: Vec<Record>,
+    pub losses: Vec<Loss>,
+    /// What a subscriber got, if one stayed connected.
+    pub heard: Option<Messages>,
+    /// What was done to the servers, and when.
+    pub trace: Vec<(u64, String)>,
+}
+
+impl Round {
+    /// Removes the commands that were refused, which must have changed nothing.
+    ///
+    /// Fails if the round does not permit a refusal, or if it splits a transaction.
+    pub(crate) fn without_refusals(&self, mut record: Record) -> Checked<Option<Record>> {
+        let Some(result) = &record.result else {
+            return Ok((!record.operation.is_read).then_some(record));
+        };
+        let Some(refused) = replies::first_refusal(result) else {
+            let is_aborted = *result == RespValue::Null;
+            return Ok((!is_aborted).then_some(record));
+        };
+        if !replies::refusal(refused).is_some_and(|permit| self.permits.contains(&permit)) {
+            return Err(format!("a refusal without a cause: {}\n{record}", replies::show(refused)));
+        }
+        let executed = record.operation.commands.iter().zip(replies::parts(result));
+        let executed = executed.filter(|(_, reply)| !matches!(reply, RespValue::Error(_)));
+        let (commands, results): (Vec<_>, Vec<_>) =
+            executed.map(|(command, reply)| (command.clone(), reply.clone())).unzip();
+        if commands.iter().all(|command| command.spec.flags.contains(CommandFlags::READONLY))
+            || record.operation.is_read
+        {
+            return Ok(None);
+        }
+        let has_written = commands.iter().any(|command| command.spec.writes());
+        if has_written && !self.permits.contains(&Permit::DiskError) {
+            return Err(format!("a transaction ran in part: {}\n{record}", replies::show(refused)));
+        }
+        record.operation = record.operation.for_model().with_commands(commands);
+        record.result = Some(RespValue::Array(results));
+        Ok(Some(record))
+    }
+}
+
+impl fmt::Display for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let connection = self.connection.map_or("-".into(), |id| id.to_string());
+        let result = self.result.as_ref().map_or("no reply".into(), replies::show);
+        let Self { sent, ended, operation, .. } = self;
+        write!(f, "{sent} {ended} #{connection} {:.1500} => {result:.1500}", operation.to_string())
+    }
+}
+
+impl fmt::Display for Round {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "== round at {} ms, with {:?} {:?}", self.wall_ms, self.permits, self.losses)?;
+        let traces = self.trace.iter().map(|(at, text)| ((*at, 0), format!("{at} {text}")));
+        let records = self.records.iter().map(|it| ((it.sent, it.sequence), it.to_string()));
+        let mut lines: Vec<_> = traces.chain(records).collect();
+        lines.sort();
+        lines.iter().try_for_each(|(_, line)| writeln!(f, "{line}"))
+    }
+}

@@ -1,0 +1,80 @@
+//! Proxies for the connections between nodes, so that a fault can stall them in each direction.
+
+use std::{
+    collections::BTreeSet,
+    io::{Read as _, Write as _},
+    net::{Shutdown, TcpListener, TcpStream},
+    sync::{Arc, Condvar, Mutex},
+    thread,
+};
+
+use crate::connection::loopback;
+
+#[derive(Default)]
+struct LinkState {
+    /// The pairs of nodes whose bytes are held back, each with the sender first.
+    cut: BTreeSet<(usize, usize)>,
+    is_closed: bool,
+}
+
+type Shared = Arc<(Mutex<LinkState>, Condvar)>;
+
+#[derive(Default)]
+pub(crate) struct Links {
+    state: Shared,
+    ports: Vec<u16>,
+}
+
+impl Links {
+    /// Opens a port for the connections of one node to a port of another, and returns it.
+    pub(crate) fn add_proxy(&mut self, (from, to): (usize, usize), target: u16) -> u16 {
+        let listener = TcpListener::bind(loopback(0)).expect("a free port");
+        let (port, state) = (listener.local_addr().expect("an address").port(), self.state.clone());
+        self.ports.push(port);
+        thread::spawn(move || {
+            let is_open = || !state.0.lock().expect("no proxy has panicked").is_closed;
+            for near in listener.incoming().take_while(|_| is_open()).flatten() {
+                let Ok(far) = TcpStream::connect(loopback(target)) else { continue };
+                let (near, far) = (Arc::new(near), Arc::new(far));
+                for (source, sink, pair) in [(&near, &far, (from, to)), (&far, &near, (to, from))] {
+                    let (source, sink, state) = (source.clone(), sink.clone(), state.clone());
+                    thread::spawn(move || forward(&source, &sink, pair, &state));
+                }
+            }
+        });
+        port
+    }
+
+    /// Holds back the bytes from the first node of each pair to the second, and releases all
+    /// others.
+    pub(crate) fn cut(&self, pairs: impl IntoIterator<Item = (usize, usize)>) {
+        self.state.0.lock().expect("no proxy has panicked").cut = pairs.into_iter().collect();
+        self.state.1.notify_all();
+    }
+}
+
+fn forward(mut source: &TcpStream, mut sink: &TcpStream, pair: (usize, usize), state: &Shared) {
+    let (mut buffer, _) = (vec![0; 64 << 10], sink.set_nodelay(true));
+    loop {
+        let len = source.read(&mut buffer).unwrap_or(0);
+        let guard = state.0.lock().expect("no proxy has panicked");
+        drop(state.1.wait_while(guard, |state| state.cut.contains(&pair)));
+        if len == 0 {
+            let _ = sink.shutdown(Shutdown::Write);
+            return;
+        }
+        if sink.write_all(&buffer[..len]).is_err() {
+            let _ = source.shutdown(Shutdown::Both);
+            return;
+        }
+    }
+}
+
+impl Drop for Links {
+    fn drop(&mut self) {
+        self.state.0.lock().expect("no proxy has panicked").is_closed = true;
+        self.cut([]);
+        // Wakes the threads that accept.
+        self.ports.iter().for_each(|port| drop(TcpStream::connect(loopback(*port))));
+    }
+}

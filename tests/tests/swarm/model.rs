@@ -1,0 +1,106 @@
+//! The model: a server with one shard and no pool that runs one operation at a time. It is the
+//! program under test, or Redis.
+
+use std::{collections::BTreeSet, rc::Rc};
+
+use eagle_resp::RespValue;
+use eagle_tests::{clock::TestClock, cluster::text, oracles, process::eagledb_path};
+
+use crate::{
+    Checked,
+    connection::Connection,
+    history::Messages,
+    node::Node,
+    operation::{Operation, encode_all},
+    recipe::Recipe,
+    replies, statistics,
+    subscribers::Subscriber,
+};
+
+/// An operation with the time of the wall clock at which it runs.
+#[derive(Clone)]
+pub(crate) struct Step {
+    operation: Rc<Operation>,
+    bytes: Rc<[u8]>,
+    requests: usize,
+    wall_ms: u64,
+}
+
+impl Step {
+    pub(crate) fn new(operation: Operation, wall_ms: u64) -> Self {
+        let requests = operation.requests();
+        let (bytes, requests) = (encode_all(&requests).into(), requests.len());
+        Self { operation: operation.into(), bytes, requests, wall_ms }
+    }
+}
+
+pub(crate) struct Model {
+    node: Node,
+    clock: TestClock,
+    connection: Connection,
+    subscriber: Option<Subscriber>,
+    /// Whether the server has the state after the path that its caller has.
+    has_state: bool,
+}
+
+impl Model {
+    /// `directives` are those that affect replies.
+    pub(crate) fn start(mut node: Node, recipe: &Recipe, directives: &[String]) -> Checked<Self> {
+        let (binary, own) = match recipe.has("redis") {
+            true => (oracles::redis8(), "save \"\""),
+            false => (eagledb_path(), "pool none\nshards 1\nspin-us 0\nadmin-port 0"),
+        };
+        let clock = TestClock::new();
+        node.write_config(&[&[own.to_owned()], directives].concat());
+        node.start(&binary, &clock, &[]);
+        let mut connection = node.await_connection(recipe.protocol())?;
+        // Keys then expire only as a result of the steps.
+        connection.call("DEBUG SET-ACTIVE-EXPIRE 0");
+        let subscriber =
+            recipe.has("subscribers").then(|| Subscriber::connect(node.port)).flatten();
+        Ok(Self { node, clock, connection, subscriber, has_state: false })
+    }
+
+    /// The names of its commands.
+    pub(crate) fn commands(&mut self) -> BTreeSet<String> {
+        let names = self.connection.call("COMMAND LIST").expect("the model replies");
+        replies::parts(&names).iter().map(|name| text(name).to_lowercase()).collect()
+    }
+
+    /// Makes the next step repeat its path first.
+    pub(crate) fn forget_state(&mut self) {
+        self.has_state = false;
+    }
+
+    /// Runs a step after those of `path`, whose first must remove all earlier state. Returns its
+    /// comparable result.
+    pub(crate) fn run(&mut self, path: &[Step], step: &Step) -> RespValue {
+        if !std::mem::replace(&mut self.has_state, true) {
+            statistics::count("replays of the model");
+            for steps in path.chunk_by(|a, b| a.wall_ms == b.wall_ms) {
+                self.execute(steps);
+            }
+            self.add_messages(&mut Messages::new());
+        }
+        let replies = self.execute(std::slice::from_ref(step));
+        replies::comparable(&step.operation, &step.operation.result(replies))
+    }
+
+    /// Adds the messages that it has published since the last call.
+    pub(crate) fn add_messages(&mut self, messages: &mut Messages) {
+        let Some(subscriber) = &mut self.subscriber else { return };
+        let heard = subscriber.read_all(&mut self.connection).expect("the model publishes");
+        for (channel, message) in heard {
+            messages.entry(channel).or_default().push(message);
+        }
+    }
+
+    /// Runs steps that have the same time.
+    fn execute(&mut self, steps: &[Step]) -> Vec<RespValue> {
+        self.clock.set(steps[0].wall_ms);
+        let bytes = Vec::from_iter(steps.iter().map(|step| &*step.bytes)).concat();
+        let replies = self.connection.exchange(&bytes, steps.iter().map(|it| it.requests).sum());
+        let last = &steps[steps.len() - 1].operation;
+        replies.unwrap_or_else(|| panic!("the model has ended: {last}\n{}", self.node.log_tail()))
+    }
+}

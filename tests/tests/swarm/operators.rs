@@ -1,0 +1,317 @@
+//! What operators do, as the manual describes it.
+
+use std::{fs, process::Command};
+
+use eagle_resp::RespValue;
+use eagle_tests::{cluster::text, machine::files_below};
+
+use crate::{
+    Checked,
+    cell::TAGS,
+    commands::CommandMix,
+    connection::{Connection, PASSWORD},
+    deployment::Deployment,
+    faults::{Event, Overlap, during_burst, event},
+    history::Loss,
+    operation::{now, words},
+    recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, SINGLE, UNSHARDED, WITH_FAILOVER},
+    replies::{
+        self,
+        Permit::{Outage, StaleRead},
+    },
+};
+
+pub(crate) const OPERATORS: &[Event] = &[
+    event("restart", ALL, Overlap::Any, &[Outage], |it| restart(it, |_, _| {})),
+    event("config-set", ALL, Overlap::Any, &[], set_directives),
+    event("config-rewrite", ALL, Overlap::Any, &[Outage], rewrite_config),
+    event("inspection", ALL, Overlap::Any, &[], inspect),
+    event("ballast", ALL, Overlap::Any, &[], write_ballast),
+    event("background-save", ALL, Overlap::Any, &[], |it| during_burst(it, &["BGSAVE", "PING"])),
+    event("compaction", ALL, Overlap::Any, &[], |it| during_burst(it, &["BGREWRITEAOF", "PING"])),
+    event("reload", ALL, Overlap::Any, &[Outage], |it| during_burst(it, &["DEBUG RELOAD"])),
+    event("cold-records", ALL, Overlap::Any, &[], |it| {
+        let mode = ["DEBUG COLD NOW", "DEBUG COLD ALL", "DEBUG COLD ALL", "DEBUG COLD OFF"];
+        let mode = mode[it.rng.usize(..mode.len())];
+        during_burst(it, &["WAITAOF 1 0 100", mode, "PING"])
+    }),
+    event("client-pause", ALL, Overlap::Any, &[], |it| {
+        // In Redis too, a pause of all clients includes the one that would end it.
+        during_burst(it, &["CLIENT PAUSE 60000 WRITE", "WAIT 1 5", "CLIENT UNPAUSE"])?;
+        it.undo.push("CLIENT UNPAUSE".into());
+        Ok(())
+    }),
+    event("snapshot", UNSHARDED, Overlap::Alone, &[], |it| {
+        it.snapshot = save(it);
+        Ok(())
+    }),
+    event("restore-snapshot", SINGLE, Overlap::Alone, &[Outage], restore_snapshot),
+    event("moved-folder", UNSHARDED, Overlap::First, &[Outage], |it| restart(it, move_folder)),
+    event("deleted-caches", ALL, Overlap::Any, &[Outage], |it| restart(it, delete_caches)),
+    event("failover", WITH_FAILOVER, Overlap::Any, &[Outage], fail_over),
+    event("role-swap", REPLICAS, Overlap::Alone, &[Outage, StaleRead], swap_roles),
+    event("slot-migration", CLUSTERS, Overlap::Any, &[], migrate_slots),
+    event("key-migration", CLUSTERS, Overlap::Alone, &[], migrate_keys),
+];
+
+/// Stops a node, lets `change` work on its folder, and starts it.
+fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, usize)) -> Checked {
+    let victim = it.victim();
+    it.await_burst();
+    it.stop(victim)?;
+    change(it, victim);
+    it.start(victim);
+    Ok(())
+}
+
+/// Copies the folder as to another disk, with or without its times.
+fn move_folder(it: &mut Deployment<'_>, index: usize) {
+    let (dir, old) = (it.node(index).dir.clone(), it.node(index).file("old"));
+    fs::rename(&dir, &old).expect("a writable folder");
+    let option = if it.rng.bool() { "-a" } else { "-r" };
+    assert!(Command::new("cp").arg(option).args([&old, &dir]).status().expect("cp runs").success());
+    fs::remove_dir_all(old).expect("a writable folder");
+    it.hosts[index].machine.sync(&dir);
+}
+
+/// Deletes some of the files without which a start is only slower.
+fn delete_caches(it: &mut Deployment<'_>, index: usize) {
+    for path in files_below(&it.node(index).dir) {
+        let name = path.file_name().expect("a name").to_string_lossy();
+        let is_cache = name.starts_with("shard")
+            && (name.ends_with(".checkpoint") || name.ends_with(".search"));
+        if (is_cache || name == "eagle.scrub") && it.rng.bool() {
+            fs::remove_file(&path).expect("a writable folder");
+        }
+    }
+}
+
+fn set_directives(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    let mut lines = it.draw_directives(victim);
+    it.rng.shuffle(&mut lines);
+    for line in lines.iter().take(6) {
+        let (name, value) = line.split_once(' ').expect("a value");
+        let args = [words("CONFIG SET"), vec![name.into(), value.into()]].concat();
+        it.await_burst();
+        let reply =
+            Connection::open(it.node(victim).port, 2).and_then(|mut it| it.call_words(args));
+        it.trace(format!("n{victim}: CONFIG SET {line} => {:?}", reply.as_ref().map(text)));
+    }
+    Ok(())
+}
+
+/// A node must start with the file that it has written.
+fn rewrite_config(it: &mut Deployment<'_>) -> Checked {
+    set_directives(it)?;
+    let victim = it.victim();
+    // `CONFIG SET` takes a limit that is too low for a start.
+    if it.overrides.is_empty() && it.succeeds(victim, "CONFIG REWRITE") {
+        it.stop(victim)?;
+        it.start_as_configured(victim);
+    }
+    Ok(())
+}
+
+/// Commands that random arguments would not make succeed. They use no cell.
+const INSPECTIONS: &str = "\
+    FT.CREATE i PREFIX 1 {b}i SCHEMA t TAG w TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 \
+    DISTANCE_METRIC L2; HSET {b}i1 t a; HSET {b}i2 t b; FT.AGGREGATE i * LOAD 1 t; FT.INFO i; \
+    FT.PROFILE i SEARCH QUERY *; FT.EXPLAIN i a; FT.EXPLAINCLI i a; FT.ALIASLIST i; FT.TAGVALS i \
+    t; FT.SPELLCHECK i a; FT.SYNUPDATE i a b; FT.SYNDUMP i; FT.CONFIG SET MAXEXPANSIONS 200; \
+    FT.HYBRID i SEARCH a VSIM @v $v PARAMS 2 v aaaa; TS.MGET FILTER a=b; TS.QUERYINDEX a=b; \
+    TS.MRANGE - + FILTER a=b; TS.MREVRANGE - + FILTER a=b; ACL DRYRUN app PING; AUTH default \
+    swarm-password; CLIENT TRACKING ON OPTIN; CLIENT CACHING YES; MULTI; DISCARD; COMMAND GETKEYS \
+    GET a; COMMAND GETKEYSANDFLAGS GET a; CONFIG RESETSTAT; SCRIPT LOAD return(1); EVALSHA $sha 0; \
+    EVALSHA_RO $sha 0; SCRIPT SHOW $sha; SCRIPT FLUSH; HOTKEYS START METRICS 1 CPU; UPGRADE \
+    FINALIZE";
+
+/// Sends commands that concern no cell. They must get a reply, and disturb nobody.
+fn inspect(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    let fixed = INSPECTIONS.replace("$sha", "930269f31393d0be681588b6ab08dccee7d6bb67");
+    let drawn =
+        (0..100).map(|_| vec![CommandMix::inspection(&it.vocabulary.commands, &mut it.rng)]);
+    let sessions = Vec::from_iter(drawn.chain([fixed.split("; ").map(words).collect()]));
+    for (nth, requests) in sessions.into_iter().enumerate() {
+        if nth % 10 == 0 {
+            it.await_burst();
+        }
+        let mut connection = Connection::open(it.node(victim).port, it.recipe.protocol());
+        for args in requests {
+            let shown = Vec::from_iter(args.iter().map(|arg| replies::show_bytes(arg))).join(" ");
+            it.trace(format!("n{victim}: {shown}"));
+            match connection.as_mut().and_then(|it| it.call_words(args)) {
+                None if !it.round.permits.contains(&Outage) => {
+                    return Err(format!("no reply: {shown}"));
+                }
+                // The replica of a group closes the connection after a write.
+                Some(reply) if replies::refusal(&reply) != Some(Outage) => {}
+                _ => break,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Overwrites about a megabyte in keys of no cell, so that pools grow and are compacted. A value
+/// repeats its key, and must be whole if it exists.
+pub(crate) fn write_ballast(it: &mut Deployment<'_>) -> Checked {
+    let (primary, len) = (it.primary(), [300, 3000, 30_000][it.rng.usize(..3)]);
+    let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
+    // Writes wait for a disk that has failed.
+    connection.set_timeout(std::time::Duration::from_secs(2));
+    for nth in 0..(1 << 20) / len.max(3000) {
+        if nth % 32 == 0 {
+            it.await_burst();
+        }
+        let key = format!("{}ballast{}", TAGS[it.rng.usize(..3)].0, it.rng.u8(..100));
+        let line = format!("SET {key} {} GET EX 100000", key.repeat(len / key.len()));
+        match connection.call(&line) {
+            Some(RespValue::Bulk(old)) if old != key.repeat(old.len() / key.len()).as_bytes() => {
+                return Err(format!("a wrong value: {key} has {}", replies::show_bytes(&old)));
+            }
+            Some(_) => {}
+            None => break,
+        }
+    }
+    Ok(())
+}
+
+/// Copies a new snapshot of the primary. Returns the times between which it was taken.
+fn save(it: &mut Deployment<'_>) -> Option<(u64, u64)> {
+    let primary = it.primary();
+    let mut connection = Connection::open(it.node(primary).port, 2)?;
+    // A group closes this connection if the role changes.
+    let is_primary = |connection: &mut Connection| {
+        connection.info("replication", "role").is_some_and(|it| it == "master")
+    };
+    it.await_burst();
+    let sent = now();
+    let is_saved = is_primary(&mut connection) && text(&connection.call("SAVE")?) == "OK";
+    let copy = || fs::copy(it.node(primary).dir.join("dump.rdb"), it.top.join("dump.rdb")).is_ok();
+    (is_saved && copy() && is_primary(&mut connection)).then(|| (sent, now()))
+}
+
+/// The server goes back to a snapshot, in an empty folder.
+fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
+    let Some((kept_before, lost_after)) = save(it) else { return Ok(()) };
+    it.await_burst();
+    it.stop(0)?;
+    it.node(0).wipe();
+    fs::copy(it.top.join("dump.rdb"), it.node(0).dir.join("dump.rdb")).expect("a writable folder");
+    it.hosts[0].machine.sync(&it.hosts[0].node.dir);
+    it.round.losses.push(Loss { kept_before, lost_after, at: now() });
+    it.start(0);
+    Ok(())
+}
+
+fn fail_over(it: &mut Deployment<'_>) -> Checked {
+    let replicas = Vec::from_iter(it.all().filter(|index| !it.is_primary(*index)));
+    let (index, line) = match (it.rng.u8(..3), it.rng.choice(replicas)) {
+        (0, _) if it.recipe.shape() == GROUP => (it.primary(), "FAILOVER"),
+        (1, Some(replica)) if it.recipe.has("forced-failover") => {
+            (replica, "CLUSTER FAILOVER FORCE")
+        }
+        (_, Some(replica)) => (replica, "CLUSTER FAILOVER"),
+        (_, None) => return Ok(()),
+    };
+    it.await_burst();
+    it.ask(index, line);
+    for _ in 0..5 {
+        it.await_burst();
+        it.sleep(&[0, 5, 50]);
+    }
+    Ok(())
+}
+
+/// A planned failover between plain servers.
+fn swap_roles(it: &mut Deployment<'_>) -> Checked {
+    let old = it.all().find(|index| it.hosts[*index].follows.is_none()).expect("a primary");
+    let new = it.all().find(|index| it.hosts[*index].follows == Some(old)).expect("a replica");
+    it.await_burst();
+    if !it.succeeds(old, &format!("FAILOVER TO 127.0.0.1 {}", it.node(new).port)) {
+        return Ok(());
+    }
+    it.wait_until("a FAILOVER does not end", |it| {
+        it.info(old, "replication", "master_failover_state").is_some_and(|it| it == "no-failover")
+    })?;
+    if it.is_primary(new) {
+        (it.hosts[old].follows, it.hosts[new].follows) = (Some(new), None);
+        for other in it.all().filter(|index| ![old, new].contains(index)) {
+            it.hosts[other].follows = Some(new);
+            it.insist(other, &format!("REPLICAOF 127.0.0.1 {}", it.node(new).port))?;
+        }
+    }
+    Ok(())
+}
+
+/// The slot of some cells, its owner, and another primary.
+fn draw_move(it: &mut Deployment<'_>) -> Option<(u16, usize, usize)> {
+    let (tag, slot) = TAGS[it.rng.usize(..TAGS.len())];
+    let owns = |index: &usize| {
+        matches!(it.node(*index).ask(&format!("EXISTS {tag}")), Some(RespValue::Integer(_)))
+    };
+    let source = it.all().find(owns)?;
+    let others = Vec::from_iter(it.all().filter(|index| *index != source && it.is_primary(*index)));
+    Some((slot, source, it.rng.choice(others)?))
+}
+
+fn migrate_slots(it: &mut Deployment<'_>) -> Checked {
+    let Some((slot, source, target)) = draw_move(it) else { return Ok(()) };
+    let (index, line) = match it.rng.bool() {
+        true => (
+            source,
+            format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {}", it.id(target)),
+        ),
+        false => (target, format!("CLUSTER MIGRATION IMPORT {slot} {slot}")),
+    };
+    it.await_burst();
+    it.ask(index, &line);
+    for _ in 0..it.rng.u8(..12) {
+        it.await_burst();
+    }
+    if it.rng.u8(..5) == 0 {
+        it.ask(source, "CLUSTER CANCELSLOTMIGRATIONS");
+    }
+    Ok(())
+}
+
+/// Moves a slot key by key, as `redis-cli --cluster reshard` does.
+fn migrate_keys(it: &mut Deployment<'_>) -> Checked {
+    let is_idle = |it: &Deployment<'_>, index| {
+        let moves = it.node(index).ask("CLUSTER GETSLOTMIGRATIONS").as_ref().map(replies::show);
+        let ended = |moves: &str| {
+            ["success", "cancelled", "failed"]
+                .map(|it| moves.matches(&format!("state {it}")).count())
+        };
+        moves.is_some_and(|it| it.matches(" state ").count() == ended(&it).iter().sum::<usize>())
+    };
+    // A failover would leave the tool with a former primary.
+    let is_possible = (it.recipe.shape() == CLUSTER || !it.has_short_timeout)
+        && it.all().all(|index| is_idle(it, index));
+    let Some((slot, source, target)) = draw_move(it).filter(|_| is_possible) else { return Ok(()) };
+    let (source_id, target_id, port) = (it.id(source), it.id(target), it.node(target).port);
+    it.insist(target, &format!("CLUSTER SETSLOT {slot} IMPORTING {source_id}"))?;
+    it.insist(source, &format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"))?;
+    it.wait_until("a slot does not become empty", |it| {
+        it.await_burst();
+        let count = it.rng.u8(1..20);
+        let Some(RespValue::Array(keys)) =
+            it.ask(source, &format!("CLUSTER GETKEYSINSLOT {slot} {count}"))
+        else {
+            return false;
+        };
+        let names = Vec::from_iter(keys.iter().map(text)).join(" ");
+        let line = format!(
+            "MIGRATE 127.0.0.1 {port}  0 60000 REPLACE AUTH2 default {PASSWORD} KEYS {names}"
+        );
+        if !keys.is_empty() {
+            it.ask(source, &line);
+        }
+        keys.is_empty()
+    })?;
+    [target, source]
+        .into_iter()
+        .try_for_each(|index| it.insist(index, &format!("CLUSTER SETSLOT {slot} NODE {target_id}")))
+}

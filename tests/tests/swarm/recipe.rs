@@ -1,0 +1,253 @@
+//! The ingredients of a world. A seed enables only a random part of them, because narrow mixes
+//! reach deeper.
+//!
+//! From: Groce et al., "Swarm Testing", 2012.
+
+use std::{collections::BTreeSet, fmt};
+
+use fastrand::Rng;
+
+use crate::{directives, faults::FAULTS, operators::OPERATORS, replies::lists, themes::THEMES};
+
+/// A set of shapes.
+pub(crate) type Shapes = u8;
+pub(crate) const SINGLE: Shapes = 1;
+/// A primary with plain replicas.
+pub(crate) const REPLICAS: Shapes = 2;
+pub(crate) const GROUP: Shapes = 4;
+/// Three primaries.
+pub(crate) const CLUSTER: Shapes = 8;
+/// Two primaries with a replica each.
+pub(crate) const REPLICATED_CLUSTER: Shapes = 16;
+pub(crate) const CLUSTERS: Shapes = CLUSTER | REPLICATED_CLUSTER;
+pub(crate) const WITH_FAILOVER: Shapes = GROUP | REPLICATED_CLUSTER;
+pub(crate) const UNSHARDED: Shapes = SINGLE | REPLICAS | GROUP;
+pub(crate) const ALL: Shapes = UNSHARDED | CLUSTERS;
+
+/// The shapes other than one server. Each is an ingredient too.
+const SHAPES: [(&str, Shapes); 4] = [
+    ("replicas", REPLICAS),
+    ("group", GROUP),
+    ("cluster", CLUSTER),
+    ("replicated-cluster", REPLICATED_CLUSTER),
+];
+
+/// The ingredients that are no theme, directive, fault or operator: the shapes that can have each,
+/// and the percentage of their worlds that do.
+const FEATURES: &[(&str, Shapes, u8)] = &[
+    // Operations.
+    ("exec", ALL, 60),
+    ("watch", ALL, 30),
+    ("scripts", ALL, 50),
+    ("opaque-scripts", ALL, 40),
+    ("slow-scripts", ALL, 30),
+    ("large-values", ALL, 50),
+    ("odd-arguments", ALL, 30),
+    ("long-blocking", ALL, 30),
+    ("hash-tags", UNSHARDED, 30),
+    ("two-databases", UNSHARDED, 20),
+    ("flushes", UNSHARDED, 20),
+    ("concurrent-queries", UNSHARDED, 50),
+    ("expiry", ALL, 60),
+    ("definitions-in-transactions", UNSHARDED, 50),
+    ("message-order", UNSHARDED, 50),
+    ("idempotent-adds", ALL, 50),
+    ("compaction-rules", ALL, 50),
+    // Themes that are added to others, or that need a shape.
+    ("functions", UNSHARDED, 20),
+    ("subscribers", UNSHARDED, 30),
+    ("indexes", ALL, 20),
+    ("users", GROUP, 20),
+    // Clients.
+    ("resp3", ALL, 30),
+    ("tracking", UNSHARDED, 25),
+    ("long-pipelines", ALL, 25),
+    ("departures", ALL, 25),
+    ("primary-port", GROUP, 40),
+    // Servers.
+    ("shards", ALL, 85),
+    ("changing-shards", ALL, 70),
+    ("small-sizes", ALL, 70),
+    ("password", ALL, 20),
+    ("tiering", ALL, 25),
+    ("pmem", ALL, 15),
+    ("sync-always", ALL, 10),
+    ("busy-scripts", ALL, 15),
+    ("backup", UNSHARDED, 25),
+    ("default-pipeline-order", ALL, 50),
+    ("trust-in-ready", GROUP | CLUSTERS, 50),
+    ("forced-failover", WITH_FAILOVER, 70),
+    // The model.
+    ("redis", ALL, 15),
+];
+
+/// Faults of the server that are not fixed yet, by the ingredients that show them. A world that has
+/// all of a row loses the last one, unless `EAGLE_SWARM_KNOWN` is set. A release has no row here.
+const KNOWN_FAULTS: &[(&str, &str)] = &[
+    ("shards default-pipeline-order", "a run of equal writes takes effect in any order"),
+    ("shards concurrent-queries", "a query sees a part of a transaction"),
+    ("shards unsynced-power-loss", "each shard loses its own last writes"),
+    (
+        "shards definitions-in-transactions",
+        "others use and change libraries and indexes within an EXEC",
+    ),
+    ("shards message-order", "subscribers differ, and get a script's messages apart"),
+    ("functions unsynced-power-loss", "libraries are saved apart from the data"),
+    ("indexes unsynced-power-loss", "so are the definitions of indexes"),
+    ("group changing-shards", "pools count as a copy after an interrupted resharding"),
+    ("cluster changing-shards", "the same"),
+    ("replicated-cluster changing-shards", "the same"),
+    ("shards compaction-rules", "a command on a series that was just linked gets TRYAGAIN"),
+    ("redis subscribers", "some commands publish other events than in Redis"),
+    ("redis idempotent-adds", "a stream keeps expired producers"),
+    ("cluster idempotent-adds", "a migration forgets producers"),
+    ("replicated-cluster idempotent-adds", "the same"),
+    ("forced-failover", "a read that is waiting can see a write that the failover drops"),
+    ("trust-in-ready", "a new node is ready before it votes"),
+];
+
+/// Ingredients that the test cannot combine, in the same form.
+const CONFLICTS: &[(&str, &str)] = &[
+    ("pmem tiering", "tiering needs a file"),
+    ("pmem cold-records", "so do cold records"),
+    ("pmem lasting-disk-error", "and a sync that fails"),
+    ("pmem power-loss", "the emulation of a power loss cannot see stores to a mapping"),
+    ("pmem host-power-loss", "the same"),
+    ("pmem unsynced-power-loss", "the same"),
+    ("two-databases tracking", "in Redis too, SWAPDB invalidates nothing"),
+    ("cluster together", "a cluster refuses it"),
+    ("replicated-cluster together", "the same"),
+    ("backup restore-snapshot", "the restored server is foreign to the backup"),
+    ("eviction indexes", "an index has expiring fields, and takes memory"),
+];
+
+#[derive(Clone, Debug)]
+pub(crate) struct Recipe {
+    pub seed: u64,
+    pub ingredients: BTreeSet<&'static str>,
+}
+
+/// The names of all ingredients.
+pub(crate) fn all_ingredients() -> BTreeSet<&'static str> {
+    let events = FAULTS.iter().chain(OPERATORS).map(|event| event.name);
+    let others = SHAPES.iter().map(|row| row.0).chain(FEATURES.iter().map(|row| row.0));
+    events
+        .chain(others)
+        .chain(THEMES.iter().map(|it| it.name))
+        .chain(directives::drawable())
+        .collect()
+}
+
+impl Recipe {
+    /// `changes` names ingredients to add, and after a `-` those to leave out.
+    pub(crate) fn draw(seed: u64, changes: &str, with_known_faults: bool) -> Self {
+        let mut rng = Rng::with_seed(seed);
+        let chosen = SHAPES.iter().find(|(name, _)| lists(changes, name));
+        let drawn = SHAPES.get([0, 0, 1, 1, 1, 2, 3, 4, 4, 4][rng.usize(..10)]);
+        let shape = chosen.or(drawn.filter(|(name, _)| !lists(changes, &format!("-{name}"))));
+        let mut recipe = Self { seed, ingredients: shape.map(|row| row.0).into_iter().collect() };
+        let shape = recipe.shape();
+        let features = FEATURES.iter().filter(|(_, shapes, _)| shapes & shape != 0);
+        recipe.ingredients.extend(features.filter(|row| rng.u8(..100) < row.2).map(|row| row.0));
+        let themes = THEMES.iter().filter(|theme| FEATURES.iter().all(|row| row.0 != theme.name));
+        // The types of Redis itself are drawn twice as often.
+        let themes =
+            themes.flat_map(|theme| vec![theme.name; if theme.is_module() { 1 } else { 2 }]);
+        recipe.add_some(themes.collect(), 1..=3, &mut rng);
+        recipe.add_some(directives::drawable().collect(), 0..=30, &mut rng);
+        for (events, count) in [(FAULTS, 0..=4), (OPERATORS, 1..=4)] {
+            let events = events.iter().filter(|event| event.shapes & shape != 0);
+            recipe.add_some(events.map(|event| event.name).collect(), count, &mut rng);
+        }
+        let all = all_ingredients();
+        for change in changes.split_ascii_whitespace() {
+            let name = change.trim_start_matches('-');
+            let name = *all.get(name).unwrap_or_else(|| panic!("no ingredient is named {name}"));
+            if name == change {
+                recipe.ingredients.insert(name)
+            } else {
+                recipe.ingredients.remove(name)
+            };
+        }
+        recipe.remove_conflicts(CONFLICTS);
+        if !with_known_faults {
+            recipe.remove_conflicts(KNOWN_FAULTS);
+        }
+        if THEMES.iter().any(|theme| theme.is_module() && recipe.has(theme.name)) {
+            recipe.ingredients.remove("redis");
+        }
+        recipe
+    }
+
+    /// Exactly these ingredients.
+    pub(crate) fn of(seed: u64, names: &str) -> Self {
+        let ingredients =
+            BTreeSet::from_iter(all_ingredients().into_iter().filter(|it| lists(names, it)));
+        assert_eq!(
+            ingredients.len(),
+            names.split_ascii_whitespace().count(),
+            "an unknown ingredient"
+        );
+        Self { seed, ingredients }
+    }
+
+    fn add_some(
+        &mut self,
+        mut names: Vec<&'static str>,
+        count: std::ops::RangeInclusive<usize>,
+        rng: &mut Rng,
+    ) {
+        rng.shuffle(&mut names);
+        self.ingredients.extend(names.into_iter().take(rng.usize(count)));
+    }
+
+    fn remove_conflicts(&mut self, rows: &[(&str, &str)]) {
+        for (names, _) in rows {
+            if names.split(' ').all(|name| self.has(name)) {
+                self.ingredients.remove(names.rsplit(' ').next().expect("a name"));
+            }
+        }
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.ingredients.contains(name)
+    }
+
+    pub(crate) fn has_any(&self, names: &str) -> bool {
+        names.split_ascii_whitespace().any(|name| self.has(name))
+    }
+
+    pub(crate) fn shape(&self) -> Shapes {
+        SHAPES.iter().find(|(name, _)| self.has(name)).map_or(SINGLE, |row| row.1)
+    }
+
+    pub(crate) fn is_cluster(&self) -> bool {
+        self.shape() & CLUSTERS != 0
+    }
+
+    /// The version of RESP that its clients use.
+    pub(crate) fn protocol(&self) -> u8 {
+        if self.has("resp3") { 3 } else { 2 }
+    }
+
+    /// A generator for one purpose, so that its choices do not depend on those for others.
+    pub(crate) fn rng(&self, purpose: &str) -> Rng {
+        Rng::with_seed(self.seed ^ u64::from(crc32fast::hash(purpose.as_bytes())) << 32)
+    }
+}
+
+impl fmt::Display for Recipe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = Vec::from_iter(self.ingredients.iter().copied()).join(" ");
+        write!(f, "EAGLE_SEED={} EAGLE_SWARM_ONLY='{names}'", self.seed)
+    }
+}
+
+#[test]
+fn each_rule_names_ingredients() {
+    // A misspelt name would keep nothing out.
+    let all = all_ingredients();
+    assert!(FEATURES.iter().all(|row| directives::drawable().all(|name| name != row.0)));
+    let names = KNOWN_FAULTS.iter().chain(CONFLICTS).flat_map(|(names, _)| names.split(' '));
+    assert_eq!(Vec::from_iter(names.filter(|name| !all.contains(name))), [""; 0]);
+}

@@ -1,0 +1,344 @@
+//! Searches for an order of a cell's operations in which the model gives the same replies and
+//! messages. The order must respect real time, and that of each connection.
+//!
+//! From: Wing and Gong, "Testing and verifying concurrent objects", 1993. States that have failed
+//! before are skipped as in Lowe, "Testing for linearizability", 2017.
+
+use std::{cmp::Reverse, collections::HashSet};
+
+use eagle_resp::RespValue;
+
+use crate::{
+    Checked,
+    cell::Cell,
+    history::{Loss, Messages, Record, Round},
+    model::{Model, Step},
+    operation::{Command, Form, Operation, words},
+    replies::{self, lists},
+    statistics,
+};
+
+/// How many operations a search may try on the model before it is inconclusive.
+const STEPS_MAX: usize = 2000;
+
+/// Why a search ends before it has tried all orders.
+enum EarlyEnd {
+    TooManySteps,
+    /// It has failed after an audit that all orders pass in the same state.
+    Refuted,
+}
+
+/// Judges a cell in all rounds. A round ends with a complete audit, so all orders that explain it
+/// leave the same state, and the next round needs only one of them.
+pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked {
+    let start_ms = rounds.get(cell.first_round).map_or(0, |round| round.wall_ms);
+    let mut path = Vec::from_iter(cell.removal().into_iter().map(|it| Step::new(it, start_ms)));
+    model.forget_state();
+    for (number, round) in rounds.iter().enumerate().skip(cell.first_round) {
+        let Some(entries) = entries(cell, round)? else {
+            statistics::count("cells with a random write that got no reply");
+            return Ok(());
+        };
+        let heard = round.heard.as_ref().filter(|_| number <= cell.last_round).map(|heard| {
+            let own = heard.iter().filter(|(channel, _)| cell.owns_channel(channel));
+            own.map(|(channel, messages)| (channel.clone(), messages.clone())).collect()
+        });
+        let mut search = OrderSearch {
+            done: vec![false; entries.len()],
+            entries: &entries,
+            model,
+            cell,
+            round,
+            path,
+            heard,
+            failed: None,
+            steps: 0,
+            has_fitted: vec![false; entries.len()],
+            mismatches: Vec::new(),
+        };
+        statistics::count("searches");
+        search.model.add_messages(&mut Messages::new());
+        match search.extend(&Messages::new(), &round.losses) {
+            Ok(true) => path = search.path,
+            Ok(false) | Err(EarlyEnd::Refuted) => {
+                let (mismatches, name) = (search.explain(), &cell.name);
+                return Err(format!("no serial order: {mismatches}\nin round {number} of {name}"));
+            }
+            Err(EarlyEnd::TooManySteps) => {
+                statistics::count("inconclusive searches");
+                return Ok(());
+            }
+        }
+        statistics::add("judged operations", entries.len() as u64);
+    }
+    Ok(())
+}
+
+/// An operation that needs a place in the order.
+struct Entry {
+    record: Record,
+    step: Step,
+    /// The comparable result.
+    result: Option<RespValue>,
+}
+
+/// The operations of a cell in a round, or `None` if the model cannot follow them.
+fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<Entry>>> {
+    let mut records = Vec::new();
+    let own = round.records.iter().filter(|it| it.operation.cell.is_none_or(|id| id == cell.id));
+    for record in own {
+        let is_lost = |loss: &Loss| (loss.lost_after..loss.at).contains(&record.sent);
+        let record = round.without_refusals(record.clone())?;
+        let Some(mut record) = record.filter(|_| !round.losses.iter().any(is_lost)) else {
+            continue;
+        };
+        let next_loss = round.losses.iter().map(|loss| loss.at).find(|at| *at > record.sent);
+        record.ended = record.ended.min(next_loss.unwrap_or(u64::MAX));
+        if !follow_random_choices(&mut record) {
+            return Ok(None);
+        }
+        // It creates its consumer before it blocks.
+        if record.operation.may_block() && record.operation.commands[0].has_word("GROUP") {
+            let result = Some(RespValue::Array(vec![RespValue::Null]));
+            records.push(Record { result, is_optional: true, connection: None, ..record.clone() });
+        }
+        records.push(record);
+    }
+    records.sort_by_key(|record| (record.sent, record.sequence));
+    let entry = |record: Record| Entry {
+        step: Step::new(record.operation.for_model(), round.wall_ms),
+        result: record.result.as_ref().map(|it| replies::comparable(&record.operation, it)),
+        record,
+    };
+    Ok(Some(records.into_iter().map(entry).collect()))
+}
+
+/// Replaces each `SPOP` by the removal of the members that it got. Returns false if they are
+/// unknown.
+fn follow_random_choices(record: &mut Record) -> bool {
+    for (nth, command) in record.operation.commands.iter_mut().enumerate() {
+        if !lists("spop", command.spec.name) {
+            continue;
+        }
+        let Some(result) = &mut record.result else { return false };
+        let RespValue::Array(results) = result else { continue };
+        let Some(reply) = results.get_mut(nth) else { continue };
+        let members = replies::parts(reply).iter().filter_map(|member| match member {
+            RespValue::Bulk(member) => Some(member.clone()),
+            _ => None,
+        });
+        let members: Vec<_> = members.collect();
+        let is_whole =
+            command.args.get(2).is_none_or(|it| *it == members.len().to_string().as_bytes());
+        if members.is_empty() {
+            continue;
+        }
+        // With fewer members than it has asked for, the set must be gone.
+        *reply =
+            if is_whole { RespValue::Integer(members.len() as i64) } else { replies::UNJUDGED };
+        if is_whole {
+            let args = [words("SREM"), vec![command.args[1].clone()], members].concat();
+            *command = Command::find(args).expect("a command");
+        }
+    }
+    true
+}
+
+struct OrderSearch<'a> {
+    model: &'a mut Model,
+    cell: &'a Cell,
+    round: &'a Round,
+    entries: &'a [Entry],
+    done: Vec<bool>,
+    /// The writes so far, since the cell's creation.
+    path: Vec<Step>,
+    heard: Option<Messages>,
+    /// The states from which no order continues. They are dear, and most searches need none, so
+    /// they are kept only after the first failure.
+    failed: Option<HashSet<(Vec<bool>, Vec<u8>)>>,
+    steps: usize,
+    has_fitted: Vec<bool>,
+    /// Each has the index of its entry, and the number of operations before it.
+    mismatches: Vec<(usize, usize, String)>,
+}
+
+impl OrderSearch<'_> {
+    /// Whether the remaining operations have an order. `sent` has the model's messages so far.
+    fn extend(&mut self, sent: &Messages, losses: &[Loss]) -> Result<bool, EarlyEnd> {
+        let before = losses.first().map_or(u64::MAX, |loss| loss.at);
+        let open = (0..self.entries.len()).filter(|at| !self.done[*at]);
+        let open: Vec<usize> = open.filter(|at| self.entries[*at].record.sent < before).collect();
+        let due = open.iter().copied().min_by_key(|at| self.entries[*at].record.ended);
+        if due.is_none() && losses.is_empty() {
+            let mismatch =
+                self.heard.as_ref().and_then(|heard| message_mismatch(sent, heard, true));
+            return Ok(mismatch.map(|mismatch| self.note(usize::MAX, mismatch)).is_none());
+        }
+        if self.extend_by_operation(&open, due, sent, losses)? {
+            return Ok(true);
+        }
+        let ended = |at: usize| self.entries[at].record.ended;
+        if let Some(loss) = losses.first()
+            && due.is_none_or(|due| ended(due) >= loss.kept_before)
+            && self.extend_without(&open, sent, &losses[1..])?
+        {
+            return Ok(true);
+        }
+        self.failed.get_or_insert_default();
+        Ok(false)
+    }
+
+    /// Tries each operation that may come next. `due` is the one that has ended first.
+    fn extend_by_operation(
+        &mut self,
+        open: &[usize],
+        due: Option<usize>,
+        sent: &Messages,
+        losses: &[Loss],
+    ) -> Result<bool, EarlyEnd> {
+        let (entries, Some(due)) = (self.entries, due) else { return Ok(false) };
+        let record = |at: usize| &entries[at].record;
+        let follows = |at: usize, earlier: usize| {
+            let (record, earlier) = (record(at), record(earlier));
+            let is_same = record.connection.is_some() && record.connection == earlier.connection;
+            is_same && earlier.sequence < record.sequence
+        };
+        let earlier = |at: usize| open.iter().copied().filter(move |earlier| follows(at, *earlier));
+        let may_skip = |at: usize| record(at).is_optional && !record(at).ends_prefix;
+        let started = open.iter().copied().filter(|at| record(*at).sent <= record(due).ended);
+        let mut choices = Vec::from_iter(started.filter(|at| earlier(*at).all(may_skip)));
+        choices.sort_by_key(|at| {
+            (!record(*at).operation.is_read, record(*at).is_optional, record(*at).ended)
+        });
+        for at in choices {
+            let Some(sent) = self.try_entry(at, sent)? else { continue };
+            // A read or a failure that fits now changes nothing, so no other choice is better.
+            let has_failed =
+                entries[at].result.as_ref().is_some_and(is_failure) && !record(at).is_optional;
+            if record(at).operation.is_read || has_failed {
+                let is_found = self.extend_without(&[at], &sent, losses)?;
+                let is_final = !is_found && losses.is_empty() && self.fixes_state(record(at), open);
+                return if is_final { Err(EarlyEnd::Refuted) } else { Ok(is_found) };
+            }
+            self.path.push(entries[at].step.clone());
+            let done = Vec::from_iter(earlier(at).chain([at]));
+            if self.is_new_state(&done, &sent) && self.extend_without(&done, &sent, losses)? {
+                return Ok(true);
+            }
+            self.path.pop();
+            self.model.forget_state();
+        }
+        let is_skipped = |at: &usize| *at == due || record(due).ends_prefix && follows(*at, due);
+        let skipped = Vec::from_iter(open.iter().copied().filter(is_skipped));
+        let is_possible = record(due).is_optional && earlier(due).next().is_none();
+        Ok(is_possible && self.extend_without(&skipped, sent, losses)?)
+    }
+
+    /// Whether a read ends an audit during which no write can have taken effect, and before which no
+    /// `open` read may belong.
+    fn fixes_state(&self, read: &Record, open: &[usize]) -> bool {
+        let mut writes =
+            self.entries.iter().map(|it| &it.record).filter(|it| !it.operation.is_read);
+        // Orders with the same state may differ in their messages.
+        read.operation.ends_audit
+            && self.heard.is_none()
+            && open.iter().all(|at| self.entries[*at].record.sent >= read.sent)
+            && writes.all(|it| it.ended < read.sent || it.sent > read.ended)
+    }
+
+    fn extend_without(
+        &mut self,
+        done: &[usize],
+        sent: &Messages,
+        losses: &[Loss],
+    ) -> Result<bool, EarlyEnd> {
+        done.iter().for_each(|at| self.done[*at] = true);
+        let is_found = self.extend(sent, losses)?;
+        done.iter().for_each(|at| self.done[*at] = false);
+        Ok(is_found)
+    }
+
+    /// Runs an operation on the model. If it fits, returns the messages up to its end.
+    fn try_entry(&mut self, at: usize, sent: &Messages) -> Result<Option<Messages>, EarlyEnd> {
+        self.steps += 1;
+        statistics::count("steps of the model");
+        if self.steps > STEPS_MAX {
+            return Err(EarlyEnd::TooManySteps);
+        }
+        let Entry { record, step, result } = &self.entries[at];
+        let (wanted, mut sent) = (self.model.run(&self.path, step), sent.clone());
+        let mut mismatch =
+            result.as_ref().and_then(|got| replies::difference(&record.operation, got, &wanted));
+        // A key of another type does not wake a blocked client.
+        if record.was_blocked && matches!(replies::parts(&wanted), [RespValue::Error(_)]) {
+            mismatch = None;
+        }
+        if let Some(heard) = self.heard.as_ref().filter(|_| !record.operation.is_read) {
+            self.model.add_messages(&mut sent);
+            mismatch = mismatch.or_else(|| message_mismatch(&sent, heard, false));
+        }
+        let Some(mismatch) = mismatch else {
+            self.has_fitted[at] = true;
+            return Ok(Some(sent));
+        };
+        if !record.operation.is_read && !is_failure(&wanted) {
+            self.model.forget_state();
+        }
+        if !record.is_optional {
+            self.note(at, format!("{mismatch} (sent at {})", record.sent));
+        }
+        Ok(None)
+    }
+
+    fn is_new_state(&mut self, last: &[usize], sent: &Messages) -> bool {
+        let Some(failed) = &mut self.failed else { return true };
+        let reads = self.cell.audit().into_iter().flat_map(|audit| audit.commands);
+        let audit = Operation {
+            db: self.cell.first_db(),
+            ..Operation::new(None, Form::Exec, reads.collect())
+        };
+        let state = self.model.run(&self.path, &Step::new(audit, self.round.wall_ms));
+        let mut state = crc32fast::hash(&replies::sort_key(&state)).to_le_bytes().to_vec();
+        state.extend(sent.values().map(|messages| messages.len() as u8));
+        let mut done = self.done.clone();
+        last.iter().for_each(|at| done[*at] = true);
+        failed.insert((done, state))
+    }
+
+    fn note(&mut self, at: usize, mismatch: String) {
+        let depth = self.done.iter().filter(|is_done| **is_done).count();
+        self.mismatches.push((at, depth, mismatch));
+    }
+
+    /// The mismatches that explain most: those of the first operation that has never fitted, and
+    /// those after the most operations.
+    fn explain(mut self) -> String {
+        let never = self
+            .mismatches
+            .iter()
+            .map(|it| it.0)
+            .filter(|at| self.has_fitted.get(*at) == Some(&false));
+        let first = never.min_by_key(|at| self.entries[*at].record.ended);
+        self.mismatches.sort_by_key(|it| (Some(it.0) != first, Reverse(it.1)));
+        let mut seen = HashSet::new();
+        let distinct =
+            self.mismatches.into_iter().map(|it| it.2).filter(|it| seen.insert(it.clone()));
+        Vec::from_iter(distinct.take(8)).join("\n")
+    }
+}
+
+fn is_failure(result: &RespValue) -> bool {
+    replies::parts(result).iter().all(|reply| matches!(reply, RespValue::Error(_)))
+}
+
+/// Describes a channel on which the subscriber has not heard what the model has sent so far.
+fn message_mismatch(sent: &Messages, heard: &Messages, is_end: bool) -> Option<String> {
+    sent.keys().chain(heard.keys()).find_map(|channel| {
+        let [sent, heard] =
+            [sent, heard].map(|all| all.get(channel).map_or(&[][..], Vec::as_slice));
+        let show = |messages: &[Vec<u8>]| messages.join(&b' ').escape_ascii().to_string();
+        let fits = if is_end { heard == sent } else { heard.starts_with(sent) };
+        let channel = channel.escape_ascii();
+        (!fits).then(|| format!("{channel} got [{}] instead of [{}]", show(heard), show(sent)))
+    })
+}

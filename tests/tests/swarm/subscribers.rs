@@ -1,0 +1,113 @@
+//! Clients that only listen: subscribers, and clients that cache what they have read.
+
+use eagle_resp::RespValue;
+
+use crate::{
+    Checked,
+    cell::Cell,
+    connection::{Connection, wait_for},
+    operation::{Form, Operation},
+    replies,
+};
+
+/// The channel of the message that follows all others.
+const END: &str = "end";
+
+/// A subscriber of all channels, and so of all keyspace events.
+pub(crate) struct Subscriber(Connection);
+
+impl Subscriber {
+    pub(crate) fn connect(port: u16) -> Option<Self> {
+        let mut connection = Connection::open(port, 2)?;
+        matches!(connection.call("PSUBSCRIBE *")?, RespValue::Array(_)).then_some(Self(connection))
+    }
+
+    /// The channels and messages up to now. `publisher` is connected to the same node.
+    ///
+    /// Expiry is left out, because its time is not defined.
+    pub(crate) fn read_all(
+        &mut self,
+        publisher: &mut Connection,
+    ) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
+        let RespValue::Integer(_) = publisher.call(&format!("PUBLISH {END} {END}"))? else {
+            return None;
+        };
+        let (mut messages, mut has_expired) = (Vec::new(), None);
+        loop {
+            let reply = self.0.read()?;
+            let [.., RespValue::Bulk(channel), RespValue::Bulk(message)] = replies::parts(&reply)
+            else {
+                return None;
+            };
+            let follows_expiry = has_expired.take().is_some_and(|last| last == *channel);
+            match &message[..] {
+                _ if channel == END.as_bytes() => return Some(messages),
+                b"hexpired" => has_expired = Some(channel.clone()),
+                b"expired" => {}
+                b"del" if follows_expiry => {}
+                // The model removes the members that were popped.
+                b"spop" => messages.push((channel.clone(), b"srem".into())),
+                _ => messages.push((channel.clone(), message.clone())),
+            }
+        }
+    }
+}
+
+/// A client that tracks the keys of some cells for one round.
+pub(crate) struct Tracker {
+    connection: Connection,
+    /// Each key, with its reads and their result.
+    cached: Vec<(String, Operation, RespValue)>,
+}
+
+impl Tracker {
+    pub(crate) fn connect<'a>(
+        port: u16,
+        mode: &str,
+        cells: impl Iterator<Item = &'a Cell>,
+    ) -> Option<Self> {
+        let (mut connection, mut cached) = (Connection::open(port, 3)?, Vec::new());
+        let RespValue::Simple(_) = connection.call(&format!("CLIENT TRACKING {mode}"))? else {
+            return None;
+        };
+        for cell in cells {
+            for key in cell.all_keys() {
+                let mut reads = cell.key_reads(key);
+                // A change of a consumer group does not touch its key.
+                reads.retain(|read| read.key_indices() == [1]);
+                let operation = Operation::new(None, Form::Exec, reads);
+                let result = Self::read(&mut connection, &operation)?;
+                cached.push((key.clone(), operation, result));
+            }
+        }
+
+        Some(Self { connection, cached })
+    }
+
+    fn read(connection: &mut Connection, operation: &Operation) -> Option<RespValue> {
+        let result = connection.run(operation).filter(|it| replies::first_refusal(it).is_none())?;
+        Some(replies::comparable(operation, &result))
+    }
+
+    /// Each key that has changed must have been invalidated. Returns false if the connection is
+    /// lost.
+    pub(crate) fn check(mut self) -> Checked<bool> {
+        for (key, operation, before) in &self.cached {
+            let Some(after) = Self::read(&mut self.connection, operation) else { return Ok(false) };
+            let Some(change) = replies::difference(operation, &after, before) else { continue };
+            let covers = |push: &RespValue| {
+                let keys = replies::parts(&replies::parts(push)[1]);
+                keys == [RespValue::Null] || keys.contains(&RespValue::Bulk(key.clone().into()))
+            };
+            let is_connected = wait_for(|| {
+                let is_connected = self.connection.call("PING").is_some();
+                let is_over = !is_connected || self.connection.pushes.iter().any(covers);
+                Ok(is_over.then_some(is_connected).ok_or(format!("no invalidation: {change}")))
+            })?;
+            if !is_connected {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

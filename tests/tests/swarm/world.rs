@@ -1,0 +1,254 @@
+//! Runs one world: rounds of faults under load, an audit after each, and then the oracle.
+
+use std::{collections::BTreeSet, fs, path::Path, sync::mpsc, thread, time::Duration};
+
+use crate::{
+    Checked,
+    commands::CommandMix,
+    connection::Connection,
+    copies::{self, Audits},
+    deployment::{Deployment, NODES_MAX, Vocabulary},
+    directives,
+    faults::{Event, FAULTS, KILL_ALL, Overlap},
+    history::{Messages, Round},
+    model::Model,
+    node::{Node, PORTS_PER_NODE},
+    operators::OPERATORS,
+    recipe::{REPLICAS, Recipe, SINGLE},
+    replies::Permit,
+    search, statistics,
+    subscribers::{Subscriber, Tracker},
+    workload::Workload,
+};
+
+/// The ports of a world's nodes, its model, and a server for copies.
+pub(crate) const PORTS: u16 = (NODES_MAX + 2) * PORTS_PER_NODE;
+const ROUNDS: usize = 8;
+
+struct World<'a> {
+    recipe: &'a Recipe,
+    deployment: Deployment<'a>,
+    workload: Workload<'a>,
+    events: Vec<&'static Event>,
+    /// What is permitted in all further rounds.
+    permits: BTreeSet<Permit>,
+    spare: Node,
+    rounds: Vec<Round>,
+    audits: Vec<Audits>,
+}
+
+/// Runs a world in the folder `top`, where it leaves its history and logs.
+pub(crate) fn run(recipe: &Recipe, vocabulary: &Vocabulary, top: &Path, port: u16) -> Checked {
+    let extra_node = |name, nth| Node::new(top, name, port + (NODES_MAX + nth) * PORTS_PER_NODE);
+    let mut known = vocabulary.directives.clone();
+    if recipe.has("redis") {
+        known.retain(|name| {
+            ["databases", "acl-", "stream-", "array-"].iter().any(|it| name.starts_with(it))
+        });
+    }
+    let shared_config = directives::draw_for_world(recipe, &known);
+    let mut model = Model::start(extra_node("model", 0), recipe, &shared_config)?;
+    let commands = &model.commands() & &vocabulary.commands;
+    let mix = CommandMix::draw(recipe, &commands, &mut recipe.rng("commands"));
+    let deployment = Deployment::new(recipe, vocabulary, top, port, shared_config);
+    let ports = deployment.hosts.iter().map(|host| {
+        (
+            host.node.port,
+            if recipe.has("primary-port") { host.node.primary_port() } else { host.node.port },
+        )
+    });
+    let events = FAULTS.iter().chain(OPERATORS);
+    let mut world = World {
+        recipe,
+        workload: Workload::new(recipe, mix, ports.collect()),
+        deployment,
+        events: events
+            .filter(|it| recipe.has(it.name) && it.shapes & recipe.shape() != 0)
+            .collect(),
+        permits: BTreeSet::new(),
+        spare: extra_node("copy", 1),
+        rounds: Vec::new(),
+        audits: Vec::new(),
+    };
+
+    let result = world.run();
+
+    if result.is_err() {
+        world.end_round();
+    }
+    let World { deployment, workload, rounds, .. } = world;
+    let result = deployment.check_logs().and(result);
+    drop(deployment);
+    // A wrong reply explains more than the copy that differs later.
+    let complete = &rounds[..rounds.len() - usize::from(result.is_err())];
+    let verdict =
+        workload.cells.iter().try_for_each(|cell| search::judge(&mut model, cell, complete));
+    let result = verdict.and(result);
+    if result.is_err() {
+        let history = String::from_iter(rounds.iter().map(Round::to_string));
+        fs::write(top.join("history.txt"), history).expect("a writable folder");
+    }
+    result
+}
+
+impl World<'_> {
+    fn run(&mut self) -> Checked {
+        let recipe = self.recipe;
+        // On a busy machine, a short timeout can cause a failover at any time.
+        let has_outages = self.events.iter().any(|event| event.permits.contains(&Permit::Outage));
+        self.deployment.has_short_timeout =
+            has_outages && recipe.shape() & (SINGLE | REPLICAS) == 0;
+        self.permits.extend(self.deployment.has_short_timeout.then_some(Permit::Outage));
+        self.permits.extend(recipe.is_cluster().then_some(Permit::Redirect));
+        self.permits.extend(recipe.has("busy-scripts").then_some(Permit::Busy));
+        self.deployment.form()?;
+        let mut rng = recipe.rng("events");
+        for _ in 0..ROUNDS {
+            let drawn = (0..rng.usize(1..=3)).filter_map(|_| rng.choice(&self.events).copied());
+            let mut events = Vec::from_iter(drawn);
+            if events.first().is_some_and(|first| first.overlap == Overlap::Alone) {
+                events.truncate(1);
+            }
+            let mut nth = 0;
+            events.retain(|event| {
+                std::mem::replace(&mut nth, 1) == 0 || event.overlap == Overlap::Any
+            });
+            self.run_round(&events, false)?;
+            // No sum of these is an expiry time. Redis keeps a key in that millisecond too.
+            let steps_ms = if recipe.has("expiry") { &[107, 607, 1507, 3007][..] } else { &[107] };
+            self.deployment
+                .clock
+                .advance(Duration::from_millis(steps_ms[rng.usize(..steps_ms.len())]));
+        }
+        if recipe.has("backup") {
+            let permits =
+                Vec::from_iter(self.rounds.iter().flat_map(|round| round.permits.clone()));
+            self.deployment.round.permits = self.permits.clone();
+            copies::check_backup(&mut self.deployment, &mut self.spare, &self.audits, &permits)?;
+        }
+        // With a timeout of an hour, the nodes might wait that long for a lease to end.
+        let can_crash =
+            self.deployment.has_short_timeout || recipe.shape() & (SINGLE | REPLICAS) != 0;
+        self.run_round(if can_crash { &[&KILL_ALL] } else { &[] }, true)
+    }
+
+    fn run_round(&mut self, events: &[&Event], is_last: bool) -> Checked {
+        let (number, wall_ms) = (self.rounds.len(), self.deployment.clock.now_ms());
+        let mut permits = self.permits.clone();
+        permits.extend(events.iter().flat_map(|event| event.permits));
+        if permits.contains(&Permit::DiskError) {
+            // The server may find the damage, or restart itself, at any later time.
+            self.permits.extend([Permit::Outage, Permit::Exit, Permit::DiskError]);
+        }
+        self.workload.permits = permits.clone();
+        self.deployment.round = Round { wall_ms, permits, ..Round::default() };
+        let (listeners, primary) = self.connect_listeners();
+        self.workload.add_cells(number)?;
+        let live = self.workload.live_cells(if is_last { 0 } else { number });
+        let expiry = live.iter().flat_map(|id| self.workload.cells[*id].expiry());
+        Vec::from_iter(expiry).iter().try_for_each(|it| self.workload.run_alone(it).map(drop))?;
+        let mode = ["ON", "ON BCAST"][number % 2];
+        let cells = live.iter().map(|id| &self.workload.cells[*id]);
+        let tracker = self.recipe.has("tracking").then(|| Tracker::connect(primary, mode, cells));
+        let (sender, bursts) = mpsc::channel();
+        let deployment = &mut self.deployment;
+        deployment.bursts = Some(sender);
+        thread::scope(|scope| {
+            let operator = scope.spawn(|| {
+                let result = events.iter().try_for_each(|event| {
+                    deployment.trace(format!("-- {}", event.name));
+                    statistics::count(&format!("event {}", event.name));
+                    (event.run)(deployment).and_then(|()| deployment.supervise())
+                });
+                let result = result.and_then(|()| deployment.heal());
+                deployment.bursts = None;
+                result
+            });
+            let result = self.workload.run(number, wall_ms, &bursts);
+            operator.join().expect("no operator panics").and(result)
+        })?;
+        self.workload.finish()?;
+        let affects_all =
+            self.workload.records.iter().any(|record| record.operation.cell.is_none());
+        self.audit(if affects_all { self.workload.live_cells(0) } else { live }, wall_ms)?;
+        self.check_listeners(listeners, tracker, primary)?;
+        self.end_round();
+        Ok(())
+    }
+
+    /// Two subscribers, and the port of their node.
+    fn connect_listeners(&mut self) -> (Vec<Option<Subscriber>>, u16) {
+        let primary = self.deployment.primary();
+        let port = self.deployment.node(primary).port;
+        let is_possible = self.recipe.has("subscribers") && self.deployment.is_primary(primary);
+        (Vec::from_iter((0..2).filter(|_| is_possible).map(|_| Subscriber::connect(port))), port)
+    }
+
+    fn check_listeners(
+        &mut self,
+        subscribers: Vec<Option<Subscriber>>,
+        tracker: Option<Option<Tracker>>,
+        port: u16,
+    ) -> Checked {
+        let permits = &self.deployment.round.permits;
+        if permits.contains(&Permit::StaleRead) {
+            return Ok(());
+        }
+        let mut is_connected =
+            tracker.map_or(Ok(true), |it| it.map_or(Ok(false), Tracker::check))?;
+        let read = |it: Option<Subscriber>| it?.read_all(&mut Connection::open(port, 2)?);
+        let heard: Option<Vec<_>> = subscribers.into_iter().map(read).collect();
+        is_connected &= heard.is_some();
+        if !is_connected && !permits.contains(&Permit::Outage) {
+            return Err("a listener has lost its connection without a cause".into());
+        }
+        let Some([mut first, mut second]) = heard.and_then(|it| <[_; 2]>::try_from(it).ok()) else {
+            return Ok(());
+        };
+        let cells = &self.workload.cells;
+        for heard in [&mut first, &mut second] {
+            heard.retain(|(channel, _)| cells.iter().any(|cell| cell.owns_channel(channel)));
+            if !self.recipe.has("message-order") {
+                heard.sort_by(|a, b| a.0.cmp(&b.0));
+            }
+        }
+        if let Some(at) =
+            (0..first.len().max(second.len())).find(|at| first.get(*at) != second.get(*at))
+        {
+            let show = |heard: &[(Vec<u8>, Vec<u8>)]| {
+                Vec::from_iter(heard.iter().skip(at).take(3).map(|(channel, message)| {
+                    format!("{} {}", channel.escape_ascii(), message.escape_ascii())
+                }))
+            };
+            return Err(format!(
+                "two subscribers differ: {:?} and {:?}",
+                show(&first),
+                show(&second)
+            ));
+        }
+        let mut messages = Messages::new();
+        first
+            .into_iter()
+            .for_each(|(channel, message)| messages.entry(channel).or_default().push(message));
+        self.deployment.round.heard = Some(messages);
+        statistics::count("rounds with judged messages");
+        Ok(())
+    }
+
+    fn audit(&mut self, cells: Vec<usize>, wall_ms: u64) -> Checked {
+        let operations =
+            Vec::from_iter(cells.into_iter().flat_map(|id| self.workload.cells[id].audit()));
+        let records = operations.iter().map(|operation| self.workload.run_alone(operation));
+        let audits = Audits { wall_ms, records: records.collect::<Checked<_>>()? };
+        copies::check_replicas(&mut self.deployment, &audits)?;
+        let of_snapshot = copies::audit_snapshot(&mut self.deployment, &mut self.spare, &audits)?;
+        self.workload.records.extend(of_snapshot);
+        self.audits.push(audits);
+        Ok(())
+    }
+
+    fn end_round(&mut self) {
+        let records = std::mem::take(&mut self.workload.records);
+        self.rounds.push(Round { records, ..std::mem::take(&mut self.deployment.round) });
+    }
+}
