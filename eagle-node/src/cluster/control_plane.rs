@@ -79,6 +79,7 @@ pub(super) enum ProposalWaiter {
 
 /// An action for the host, in addition to the ready batches.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "the host performs each at once")]
 pub enum ControlAction {
     /// Send a request to another node. The host calls [`ControlPlane::on_response`] with its ID.
     SendRequest {

@@ -234,8 +234,8 @@ impl OrderSearch<'_> {
         Ok(is_possible && self.extend_without(&skipped, sent, losses)?)
     }
 
-    /// Whether a read ends an audit during which no write can have taken effect, and before which no
-    /// `open` read may belong.
+    /// Whether a read ends an audit during which no write can have taken effect, and before which
+    /// no `open` read may belong.
     fn fixes_state(&self, read: &Record, open: &[usize]) -> bool {
         let mut writes =
             self.entries.iter().map(|it| &it.record).filter(|it| !it.operation.is_read);

@@ -564,7 +564,7 @@ mod tests {
         let by_password = changed(&[1], slots_and_password(), |_| ());
         assert_eq!(by_password.admitting_user(&peer), Some(("default".to_owned(), 1)));
         let by_secret = changed(&[1], slots_and_password(), |it| {
-            it.cluster.secret = SecretBytes(b"s".to_vec())
+            it.cluster.secret = SecretBytes(b"s".to_vec());
         });
         assert_eq!(by_secret.admitting_user(&peer), None);
         assert_eq!(admission("3".parse().unwrap(), &[1]).admitting_user(&peer), None);
