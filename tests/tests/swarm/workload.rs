@@ -315,8 +315,14 @@ impl<'a> Workload<'a> {
             is_late = !matches!(reply, Some(RespValue::Integer(_)));
         }
         // A request may have been refused although a later one has run.
-        let refusals =
-            [Permit::Redirect, Permit::NoMemory, Permit::Busy, Permit::NoRights, Permit::StaleRead];
+        let refusals = [
+            Permit::Redirect,
+            Permit::NoMemory,
+            Permit::DiskError,
+            Permit::Busy,
+            Permit::NoRights,
+            Permit::StaleRead,
+        ];
         let ends_prefix = client.was_served && !refusals.into_iter().any(may);
         if client.id.is_none() {
             self.avoid(client.node);

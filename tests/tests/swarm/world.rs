@@ -145,8 +145,7 @@ impl World<'_> {
         let (listeners, primary) = self.connect_listeners();
         self.workload.add_cells(number)?;
         let live = self.workload.live_cells(if is_last { 0 } else { number });
-        let expiry = live.iter().flat_map(|id| self.workload.cells[*id].expiry());
-        Vec::from_iter(expiry).iter().try_for_each(|it| self.workload.run_alone(it).map(drop))?;
+        self.remove_expired(&live)?;
         let mode = ["ON", "ON BCAST"][number % 2];
         let cells = live.iter().map(|id| &self.workload.cells[*id]);
         let tracker = self.recipe.has("tracking").then(|| Tracker::connect(primary, mode, cells));
@@ -170,10 +169,20 @@ impl World<'_> {
         self.workload.finish()?;
         let affects_all =
             self.workload.records.iter().any(|record| record.operation.cell.is_none());
-        self.audit(if affects_all { self.workload.live_cells(0) } else { live }, wall_ms)?;
+        let audited = if affects_all { self.workload.live_cells(0) } else { live.clone() };
+        self.remove_expired(&Vec::from_iter(
+            audited.iter().copied().filter(|id| !live.contains(id)),
+        ))?;
+        self.audit(audited, wall_ms)?;
         self.check_listeners(listeners, tracker, primary)?;
         self.end_round();
         Ok(())
+    }
+
+    fn remove_expired(&mut self, cells: &[usize]) -> Checked {
+        let operations =
+            Vec::from_iter(cells.iter().flat_map(|id| self.workload.cells[*id].expiry()));
+        operations.iter().try_for_each(|it| self.workload.run_alone(it).map(drop))
     }
 
     /// Two subscribers, and the port of their node.
