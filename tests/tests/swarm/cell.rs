@@ -4,9 +4,9 @@
 use fastrand::Rng;
 
 use crate::{
-    operation::{Command, Form, Operation, library},
+    operation::{Command, Operation, RequestForm, library},
     recipe::Recipe,
-    themes::{Mixing, THEMES, Theme},
+    themes::{THEMES, Theme, ThemeMixing},
 };
 
 /// The hash tags of the cells in a cluster, with their slots.
@@ -36,10 +36,10 @@ impl Cell {
     pub(crate) fn draw(id: usize, round: usize, recipe: &Recipe, rng: &mut Rng) -> Self {
         let drawn = THEMES.iter().filter(|theme| recipe.has(theme.name)).copied();
         let (extras, mut themes): (Vec<_>, Vec<_>) =
-            drawn.partition(|it| it.mixing == Mixing::Extra);
+            drawn.partition(|it| it.mixing == ThemeMixing::Extra);
         rng.shuffle(&mut themes);
         let first = themes.first().copied().unwrap_or(THEMES[0]);
-        let second = themes.get(1).filter(|it| [first.mixing, it.mixing] == [Mixing::Any; 2]);
+        let second = themes.get(1).filter(|it| [first.mixing, it.mixing] == [ThemeMixing::Any; 2]);
         let mut themes =
             Vec::from_iter([first].into_iter().chain(second.filter(|_| rng.bool()).copied()));
         let (name, tag) = (format!("c{id}"), rng.usize(..TAGS.len()));
@@ -122,7 +122,7 @@ impl Cell {
         Command::find(args.collect()).expect("templates have known commands")
     }
 
-    fn operation(&self, form: Form, commands: Vec<Command>) -> Operation {
+    fn operation(&self, form: RequestForm, commands: Vec<Command>) -> Operation {
         Operation { db: self.first_db(), ..Operation::new(Some(self.id), form, commands) }
     }
 
@@ -140,10 +140,12 @@ impl Cell {
                 let commands = lines.map(|line| self.command(&line, nth, rng));
                 let (keyless, commands): (Vec<_>, Vec<_>) =
                     commands.partition(|it| it.spec.keys.is_empty());
-                operations
-                    .extend(keyless.into_iter().map(|it| self.operation(Form::Plain, vec![it])));
-                operations
-                    .extend((!commands.is_empty()).then(|| self.operation(Form::Exec, commands)));
+                operations.extend(
+                    keyless.into_iter().map(|it| self.operation(RequestForm::Plain, vec![it])),
+                );
+                operations.extend(
+                    (!commands.is_empty()).then(|| self.operation(RequestForm::Exec, commands)),
+                );
             }
         }
         operations
@@ -159,7 +161,7 @@ impl Cell {
             .into_iter()
             .chain(others.copied())
             .map(|line| self.command(line, 0, &mut Rng::new()));
-        commands.map(|command| Operation::new(None, Form::Plain, vec![command])).collect()
+        commands.map(|command| Operation::new(None, RequestForm::Plain, vec![command])).collect()
     }
 
     /// Removes the keys and fields that have expired. Until then, `HLEN` may count such a field.
@@ -168,7 +170,8 @@ impl Cell {
             .all_keys()
             .into_iter()
             .map(|key| Command::parse(&format!("HMGET {key} m0 m1 m2 m3 m4 m5 t n")));
-        let reads = Operation { is_read: false, ..self.operation(Form::Exec, reads.collect()) };
+        let reads =
+            Operation { is_read: false, ..self.operation(RequestForm::Exec, reads.collect()) };
         let dbs = [self.first_db(), Some(1)].into_iter().take(1 + usize::from(self.has_databases));
         dbs.filter(|_| !reads.commands.is_empty())
             .map(|db| Operation { db, ..reads.clone() })
@@ -198,9 +201,12 @@ impl Cell {
             let select = |db| vec![Command::parse(&format!("SELECT {db}"))];
             reads = [reads.clone(), select(1), reads, select(0)].concat();
         }
-        let of_keys = (!reads.is_empty()).then(|| self.operation(Form::Exec, reads));
+        let of_keys = (!reads.is_empty()).then(|| self.operation(RequestForm::Exec, reads));
         let others = self.themes.iter().flat_map(|theme| theme.cell_reads).map(|template| {
-            self.operation(Form::Plain, vec![self.command(template, 0, &mut Rng::with_seed(0))])
+            self.operation(
+                RequestForm::Plain,
+                vec![self.command(template, 0, &mut Rng::with_seed(0))],
+            )
         });
         let mut audit = Vec::from_iter(
             of_keys.into_iter().chain(others).map(|it| Operation { is_read: true, ..it }),

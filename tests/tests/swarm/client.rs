@@ -10,7 +10,7 @@ use eagle_resp::{RespValue, value::frame_len};
 
 use crate::{
     connection::{PASSWORD, loopback},
-    history::Record,
+    history::OperationRecord,
     operation::{Words, encode_all, now, words},
     replies, statistics,
 };
@@ -26,8 +26,8 @@ pub(crate) enum Departure {
 }
 
 /// An operation that awaits its replies.
-struct Pending {
-    record: Record,
+struct PendingOperation {
+    record: OperationRecord,
     requests: Vec<Words>,
     replies: Vec<RespValue>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Client {
     /// The replies to its login. No operation is sent before they are complete.
     greeting: Vec<RespValue>,
     needs_primary: bool,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingOperation>,
     output: Vec<u8>,
     input: Vec<u8>,
 }
@@ -93,20 +93,20 @@ impl Client {
     }
 
     /// The operation whose reply comes next.
-    pub(crate) fn oldest(&mut self) -> Option<&mut Record> {
+    pub(crate) fn oldest(&mut self) -> Option<&mut OperationRecord> {
         self.pending.front_mut().map(|pending| &mut pending.record)
     }
 
     /// Queues an operation, after `ASKING` if a node has asked for that.
-    pub(crate) fn push(&mut self, record: Record, is_asking: bool) {
+    pub(crate) fn push(&mut self, record: OperationRecord, is_asking: bool) {
         let mut requests = Vec::from_iter(is_asking.then(|| words("ASKING")));
         requests.extend(record.operation.requests());
         self.output.extend(encode_all(&requests));
-        self.pending.push_back(Pending { record, requests, replies: Vec::new() });
+        self.pending.push_back(PendingOperation { record, requests, replies: Vec::new() });
     }
 
     /// Sends and receives what it can. Adds the operations that have got their replies to `ended`.
-    pub(crate) fn step(&mut self, ended: &mut Vec<Record>, buffer: &mut [u8]) {
+    pub(crate) fn step(&mut self, ended: &mut Vec<OperationRecord>, buffer: &mut [u8]) {
         while self.is_reading() && !self.is_closed {
             match self.stream.read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
@@ -143,7 +143,7 @@ impl Client {
         }
     }
 
-    fn receive(&mut self, reply: RespValue, ended: &mut Vec<Record>) {
+    fn receive(&mut self, reply: RespValue, ended: &mut Vec<OperationRecord>) {
         if self.greeting.len() < GREETING_REPLIES {
             self.greeting.push(reply);
             let [_, id, role] = &self.greeting[..] else { return };
@@ -158,7 +158,7 @@ impl Client {
         statistics::count_success(&pending.requests[pending.replies.len()], &reply);
         pending.replies.push(reply);
         if pending.replies.len() == pending.requests.len() {
-            let Pending { mut record, replies, .. } =
+            let PendingOperation { mut record, replies, .. } =
                 self.pending.pop_front().expect("an operation");
             let result = record.operation.result(replies);
             self.was_served |= replies::first_refusal(&result).is_none();
@@ -168,7 +168,7 @@ impl Client {
     }
 
     /// The operations that it has sent without getting their replies.
-    pub(crate) fn into_unanswered(self) -> impl Iterator<Item = Record> {
+    pub(crate) fn into_unanswered(self) -> impl Iterator<Item = OperationRecord> {
         self.pending.into_iter().map(|pending| pending.record).filter(|it| it.sent < u64::MAX)
     }
 }

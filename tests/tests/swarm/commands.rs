@@ -15,7 +15,7 @@ use fastrand::Rng;
 
 use crate::{
     cell::Cell,
-    operation::{Command, Form, Operation, Words},
+    operation::{Command, Operation, RequestForm, Words},
     recipe::Recipe,
     replies::lists,
     themes::{Samples, THEMES},
@@ -111,7 +111,7 @@ pub(crate) struct CommandMix {
     syntaxes: Vec<Syntax>,
     /// It gives values that are unusual or invalid.
     grammar: CommandGenerator,
-    forms: Vec<Form>,
+    forms: Vec<RequestForm>,
 }
 
 impl CommandMix {
@@ -130,17 +130,17 @@ impl CommandMix {
             .filter(is_possible)
             .filter(|_| rng.f64() < share);
         let forms = [
-            ("exec", Form::Exec),
-            ("watch", Form::Watched),
-            ("scripts", Form::Script),
-            ("opaque-scripts", Form::OpaqueScript),
+            ("exec", RequestForm::Exec),
+            ("watch", RequestForm::Watched),
+            ("scripts", RequestForm::Script),
+            ("opaque-scripts", RequestForm::OpaqueScript),
         ];
         let forms = forms.into_iter().filter(|(name, _)| recipe.has(name)).map(|(_, form)| form);
         Self {
             recipe: recipe.clone(),
             syntaxes: specs.map(|spec| (spec, syntax::parse(spec.syntax))).collect(),
             grammar: CommandGenerator::new(std::iter::empty(), 1, 0),
-            forms: forms.chain([Form::Plain, Form::Plain]).collect(),
+            forms: forms.chain([RequestForm::Plain, RequestForm::Plain]).collect(),
         }
     }
 
@@ -150,13 +150,13 @@ impl CommandMix {
         if self.recipe.has("flushes") && rng.u8(..150) == 0 {
             let lines = ["FLUSHALL", "FLUSHALL ASYNC", "FLUSHDB", "FUNCTION FLUSH", "SWAPDB 0 1"];
             let line = lines[rng.usize(..lines.len() - usize::from(db.is_none()))];
-            let form = if rng.bool() { Form::Plain } else { Form::Exec };
+            let form = if rng.bool() { RequestForm::Plain } else { RequestForm::Exec };
             return Operation { db, ..Operation::new(None, form, vec![Command::parse(line)]) };
         }
-        let function = cell.has("functions").then(|| Form::Function(cell.name.clone()));
+        let function = cell.has("functions").then(|| RequestForm::Function(cell.name.clone()));
         let mut form =
             rng.choice(Vec::from_iter(self.forms.iter().cloned().chain(function))).expect("a form");
-        let count = if form == Form::Plain { 1 } else { rng.usize(1..=3) };
+        let count = if form == RequestForm::Plain { 1 } else { rng.usize(1..=3) };
         let mut commands = Vec::from_iter((0..count).map(|_| self.command(cell, wall_ms, rng)));
         let is_message = |command: &Command| command.spec.group == CommandGroup::PubSub;
         if commands.iter().filter(|it| is_message(it)).count() > 1
@@ -173,9 +173,9 @@ impl CommandMix {
             is_definition && (is_shared || !self.recipe.has("definitions-in-transactions"))
         };
         if let Some(at) = commands.iter().position(is_separate) {
-            (form, commands) = (Form::Plain, vec![commands.swap_remove(at)]);
+            (form, commands) = (RequestForm::Plain, vec![commands.swap_remove(at)]);
         }
-        if form == Form::Watched {
+        if form == RequestForm::Watched {
             let mut reads = cell.key_reads(&cell.key(0, rng));
             // A change of a consumer group does not touch its key.
             reads.retain(|read| read.key_indices() == [1]);
@@ -206,7 +206,8 @@ impl CommandMix {
                 None => cell.command(templates[choice - syntaxes.len()], index, rng),
                 Some((spec, arguments)) => {
                     let args = spec.name.split('|').map(Vec::from).collect();
-                    let mut builder = Builder { mix: self, cell, index, spec, wall_ms, args };
+                    let mut builder =
+                        ArgumentBuilder { mix: self, cell, index, spec, wall_ms, args };
                     builder.push_all(arguments, rng);
                     Command { spec, args: builder.args }
                 }
@@ -248,7 +249,7 @@ impl CommandMix {
 }
 
 /// Draws the arguments of one command. Most of them are valid, and collide with those of others.
-struct Builder<'a> {
+struct ArgumentBuilder<'a> {
     mix: &'a CommandMix,
     cell: &'a Cell,
     /// The index of the cell's theme.
@@ -258,7 +259,7 @@ struct Builder<'a> {
     args: Words,
 }
 
-impl Builder<'_> {
+impl ArgumentBuilder<'_> {
     fn push_all(&mut self, arguments: &[ArgSyntax], rng: &mut Rng) {
         // An argument such as `numkeys` gives the length of the next list.
         let mut announced = None;

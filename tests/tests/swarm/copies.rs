@@ -9,7 +9,7 @@ use crate::{
     Checked,
     connection::{Connection, wait_for},
     deployment::Deployment,
-    history::Record,
+    history::OperationRecord,
     node::Node,
     operation::Operation,
     replies::{self, Permit},
@@ -17,9 +17,9 @@ use crate::{
 };
 
 /// The audits at the end of a round.
-pub(crate) struct Audits {
+pub(crate) struct RoundAudits {
     pub wall_ms: u64,
-    pub records: Vec<Record>,
+    pub records: Vec<OperationRecord>,
 }
 
 /// Whether snapshots and backups have what this audit reads. They have no users.
@@ -28,7 +28,7 @@ fn is_saved(audit: &Operation) -> bool {
 }
 
 /// Repeats an audit on a copy, and describes a difference.
-fn difference(connection: &mut Connection, audit: &Record) -> Option<String> {
+fn difference(connection: &mut Connection, audit: &OperationRecord) -> Option<String> {
     let (operation, wanted) = (&audit.operation, audit.result.as_ref().expect("a reply"));
     let Some(got) = connection.run(operation) else { return Some("no reply".into()) };
     match replies::first_refusal(&got) {
@@ -43,7 +43,7 @@ fn difference(connection: &mut Connection, audit: &Record) -> Option<String> {
 }
 
 /// Waits until each node gives the same audits.
-pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &Audits) -> Checked {
+pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &RoundAudits) -> Checked {
     for index in it.all().filter(|_| it.hosts.len() > 1).collect::<Vec<_>>() {
         let mut left = Vec::from_iter(&audits.records);
         wait_for(|| {
@@ -82,8 +82,8 @@ fn open_copy(it: &mut Deployment<'_>, spare: &mut Node, wall_ms: u64) -> Checked
 pub(crate) fn audit_snapshot(
     it: &mut Deployment<'_>,
     spare: &mut Node,
-    audits: &Audits,
-) -> Checked<Vec<Record>> {
+    audits: &RoundAudits,
+) -> Checked<Vec<OperationRecord>> {
     let Some(interval) = it.snapshot.take() else { return Ok(Vec::new()) };
     spare.wipe();
     fs::rename(it.top.join("dump.rdb"), spare.dir.join("dump.rdb")).expect("a writable folder");
@@ -92,7 +92,7 @@ pub(crate) fn audit_snapshot(
     let records = operations.map(|operation| {
         let result = connection.run(&operation).ok_or("a server on a snapshot has ended")?;
         // Its parts may find their places in the order apart from each other.
-        Ok(Record::single(Operation { ends_audit: false, ..operation }, interval, result))
+        Ok(OperationRecord::single(Operation { ends_audit: false, ..operation }, interval, result))
     });
     let records = records.collect();
     spare.kill();
@@ -104,7 +104,7 @@ pub(crate) fn audit_snapshot(
 pub(crate) fn check_backup(
     it: &mut Deployment<'_>,
     spare: &mut Node,
-    rounds: &[Audits],
+    rounds: &[RoundAudits],
     permits: &[Permit],
 ) -> Checked {
     // The backup records a time only together with a write.

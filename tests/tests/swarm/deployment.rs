@@ -45,13 +45,13 @@ const FALSE_READINESS_MAX: Duration = Duration::from_secs(10);
 
 /// The names that the program under test knows.
 #[derive(Default)]
-pub(crate) struct Vocabulary {
+pub(crate) struct KnownNames {
     pub commands: BTreeSet<String>,
     pub directives: BTreeSet<String>,
 }
 
 /// A node, with the means to inject faults into it.
-pub(crate) struct Host {
+pub(crate) struct NodeHost {
     pub node: Node,
     pub machine: TestMachine,
     pub marks: MarkFile,
@@ -62,9 +62,9 @@ pub(crate) struct Host {
 
 pub(crate) struct Deployment<'a> {
     pub recipe: &'a Recipe,
-    pub vocabulary: &'a Vocabulary,
+    pub vocabulary: &'a KnownNames,
     pub top: PathBuf,
-    pub hosts: Vec<Host>,
+    pub hosts: Vec<NodeHost>,
     pub clock: TestClock,
     pub links: Links,
     pub rng: Rng,
@@ -86,7 +86,7 @@ pub(crate) struct Deployment<'a> {
 impl<'a> Deployment<'a> {
     pub(crate) fn new(
         recipe: &'a Recipe,
-        vocabulary: &'a Vocabulary,
+        vocabulary: &'a KnownNames,
         top: &Path,
         port: u16,
         shared_config: Vec<String>,
@@ -101,7 +101,7 @@ impl<'a> Deployment<'a> {
         let can_lose_power = recipe.has_any("power-loss host-power-loss unsynced-power-loss");
         let hosts = (0..count).map(|nth| {
             let node = Node::new(top, &format!("n{nth}"), port + nth as u16 * PORTS_PER_NODE);
-            Host {
+            NodeHost {
                 machine: TestMachine::new(node.file("machine"), can_lose_power),
                 marks: MarkFile::create(&node.file("marks")).expect("a writable folder"),
                 calls: CallPlan::new(None),

@@ -1,6 +1,6 @@
 //! What can go wrong. Each fault says what it permits. This table mirrors
 //! `deploy/manual/failures.md`: no fault may lose an acknowledged write, unless it records a
-//! [`Loss`].
+//! [`PermittedLoss`].
 
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 
@@ -11,7 +11,7 @@ use eagle_tests::{failing_call::CallFault, machine::files_below};
 use crate::{
     Checked,
     deployment::{Deployment, NODE_TIMEOUT_MS},
-    history::Loss,
+    history::PermittedLoss,
     operation::now,
     operators,
     recipe::{ALL, GROUP, REPLICAS, SINGLE, Shapes, UNSHARDED, WITH_FAILOVER},
@@ -23,7 +23,7 @@ use crate::{
 
 /// Which other events may happen in the same round.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Overlap {
+pub(crate) enum EventOverlap {
     Any,
     /// It needs all nodes to be ready. Others may follow.
     First,
@@ -31,10 +31,10 @@ pub(crate) enum Overlap {
 }
 
 /// A fault, or something that an operator does.
-pub(crate) struct Event {
+pub(crate) struct RoundEvent {
     pub name: &'static str,
     pub shapes: Shapes,
-    pub overlap: Overlap,
+    pub overlap: EventOverlap,
     pub permits: &'static [Permit],
     pub run: fn(&mut Deployment<'_>) -> Checked,
 }
@@ -42,78 +42,89 @@ pub(crate) struct Event {
 pub(crate) const fn event(
     name: &'static str,
     shapes: Shapes,
-    overlap: Overlap,
+    overlap: EventOverlap,
     permits: &'static [Permit],
     run: fn(&mut Deployment<'_>) -> Checked,
-) -> Event {
-    Event { name, shapes, overlap, permits, run }
+) -> RoundEvent {
+    RoundEvent { name, shapes, overlap, permits, run }
 }
 
 const FAILING_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory];
 
 /// It also ends each world.
-pub(crate) const KILL_ALL: Event = event("kill-all", ALL, Overlap::Any, &[Outage], kill_all);
+pub(crate) const KILL_ALL: RoundEvent =
+    event("kill-all", ALL, EventOverlap::Any, &[Outage], kill_all);
 
-pub(crate) const FAULTS: &[Event] = &[
+pub(crate) const FAULTS: &[RoundEvent] = &[
     KILL_ALL,
-    event("kill", ALL, Overlap::Any, &[Outage], kill),
-    event("kill-during-start", ALL, Overlap::Any, &[Outage], kill_during_start),
-    event("kill-at-mark", ALL, Overlap::Any, &[Outage, Exit], |it| arm_marks(it, MarkAction::Kill)),
-    event("delay-at-mark", ALL, Overlap::Any, &[], |it| {
+    event("kill", ALL, EventOverlap::Any, &[Outage], kill),
+    event("kill-during-start", ALL, EventOverlap::Any, &[Outage], kill_during_start),
+    event("kill-at-mark", ALL, EventOverlap::Any, &[Outage, Exit], |it| {
+        arm_marks(it, MarkAction::Kill)
+    }),
+    event("delay-at-mark", ALL, EventOverlap::Any, &[], |it| {
         arm_marks(it, MarkAction::Sleep(Duration::from_millis(30)))
     }),
-    event("kill-at-call", ALL, Overlap::Any, &[Outage, Exit], |it| arm_call(it, true)),
-    event("failing-call", ALL, Overlap::Any, FAILING_DISK, |it| arm_call(it, false)),
-    event("pause", ALL, Overlap::Any, &[Outage], pause),
-    event("cut-link", ALL & !SINGLE, Overlap::Any, &[Outage], cut_link),
-    event("node-loss", WITH_FAILOVER, Overlap::First, &[Outage], lose_node),
-    event("disk-loss", REPLICAS | WITH_FAILOVER, Overlap::First, &[Outage], lose_disk),
+    event("kill-at-call", ALL, EventOverlap::Any, &[Outage, Exit], |it| arm_call(it, true)),
+    event("failing-call", ALL, EventOverlap::Any, FAILING_DISK, |it| arm_call(it, false)),
+    event("pause", ALL, EventOverlap::Any, &[Outage], pause),
+    event("cut-link", ALL & !SINGLE, EventOverlap::Any, &[Outage], cut_link),
+    event("node-loss", WITH_FAILOVER, EventOverlap::First, &[Outage], lose_node),
+    event("disk-loss", REPLICAS | WITH_FAILOVER, EventOverlap::First, &[Outage], lose_disk),
     // Its worlds have `sync always`.
-    event("power-loss", ALL, Overlap::Any, &[Outage], |it| {
+    event("power-loss", ALL, EventOverlap::Any, &[Outage], |it| {
         let nodes = if it.rng.bool() { it.all().collect() } else { vec![it.victim()] };
         lose_power(it, &nodes).map(drop)
     }),
-    event("host-power-loss", WITH_FAILOVER, Overlap::First, &[Outage], |it| {
+    event("host-power-loss", WITH_FAILOVER, EventOverlap::First, &[Outage], |it| {
         it.await_redundancy()?;
         let victim = it.victim();
         lose_power(it, &[victim]).map(drop)
     }),
-    event("unsynced-power-loss", ALL, Overlap::Alone, &[Outage], lose_unsynced_writes),
-    event("disk-error", ALL, Overlap::Any, FAILING_DISK, |it| {
+    event("unsynced-power-loss", ALL, EventOverlap::Alone, &[Outage], lose_unsynced_writes),
+    event("disk-error", ALL, EventOverlap::Any, FAILING_DISK, |it| {
         let fault =
             ["FAIL-WRITE 5", "FAIL-WRITE 28", "FAIL-SYNC 5", "SHORT-WRITE"][it.rng.usize(..4)];
         storage_fault(it, fault, &[0, 50, 1200])
     }),
-    event("lasting-disk-error", SINGLE | REPLICAS, Overlap::First, FAILING_DISK, fail_disk_visibly),
-    event("slow-disk", ALL, Overlap::Any, &[], |it| storage_fault(it, "DELAY-SYNC 20", &[0, 50])),
-    event("full-disk", ALL, Overlap::Any, FAILING_DISK, |it| {
+    event(
+        "lasting-disk-error",
+        SINGLE | REPLICAS,
+        EventOverlap::First,
+        FAILING_DISK,
+        fail_disk_visibly,
+    ),
+    event("slow-disk", ALL, EventOverlap::Any, &[], |it| {
+        storage_fault(it, "DELAY-SYNC 20", &[0, 50])
+    }),
+    event("full-disk", ALL, EventOverlap::Any, FAILING_DISK, |it| {
         storage_fault(it, "ENOSPC-GROWTH", &[0])?;
         operators::write_ballast(it)
     }),
-    event("bad-sector", GROUP, Overlap::First, FAILING_DISK, damage_sector),
-    event("memory-limit", ALL, Overlap::Any, &[NoMemory], |it| {
+    event("bad-sector", GROUP, EventOverlap::First, FAILING_DISK, damage_sector),
+    event("memory-limit", ALL, EventOverlap::Any, &[NoMemory], |it| {
         limit(it, "maxmemory", "used_memory")
     }),
-    event("pool-limit", ALL, Overlap::Any, &[NoMemory], |it| {
+    event("pool-limit", ALL, EventOverlap::Any, &[NoMemory], |it| {
         limit(it, "pool-size-max", "log_data_bytes")
     }),
     // The cells of its worlds have no expiry times, so only the ballast may be evicted.
-    event("eviction", ALL, Overlap::Any, &[NoMemory], |it| {
+    event("eviction", ALL, EventOverlap::Any, &[NoMemory], |it| {
         let policy = ["lru", "lfu", "random", "ttl"][it.rng.usize(..4)];
         set_for_round(it, "maxmemory-policy", &format!("volatile-{policy}"), "noeviction");
         limit(it, "maxmemory", "used_memory")
     }),
-    event("lost-rights", ALL, Overlap::Any, &[NoRights], |it| {
+    event("lost-rights", ALL, EventOverlap::Any, &[NoRights], |it| {
         it.undo.push("ACL SETUSER app +@all".into());
         during_burst(it, &["ACL SETUSER app -@write", "ACL SETUSER app +@all"])
     }),
-    event("client-kill", ALL, Overlap::Any, &[Disconnect], |it| {
+    event("client-kill", ALL, EventOverlap::Any, &[Disconnect], |it| {
         during_burst(it, &["CLIENT KILL USER app"])
     }),
-    event("script-kill", UNSHARDED, Overlap::Any, &[Busy], |it| {
+    event("script-kill", UNSHARDED, EventOverlap::Any, &[Busy], |it| {
         during_burst(it, &["SCRIPT KILL", "FUNCTION KILL", "SCRIPT KILL", "FUNCTION KILL"])
     }),
-    event("replica-kill", REPLICAS | WITH_FAILOVER, Overlap::Any, &[Outage], |it| {
+    event("replica-kill", REPLICAS | WITH_FAILOVER, EventOverlap::Any, &[Outage], |it| {
         let lines = ["DEBUG CHANGE-REPL-ID", "CLIENT KILL TYPE replica"];
         let first = it.rng.usize(..2);
         during_burst(it, &lines[first..])
@@ -288,7 +299,7 @@ fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
     {
         it.sleep(&[0, 5, 20]);
         let at = lose_power(it, &Vec::from_iter(it.all()))?;
-        it.round.losses.push(Loss { kept_before, lost_after: at, at });
+        it.round.losses.push(PermittedLoss { kept_before, lost_after: at, at });
     }
     Ok(())
 }

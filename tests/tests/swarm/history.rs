@@ -16,7 +16,7 @@ use crate::{
 
 /// An operation with its outcome.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
+pub(crate) struct OperationRecord {
     pub operation: Operation,
     /// Operations of one connection take effect in the order of their `sequence`.
     pub connection: Option<u32>,
@@ -34,7 +34,7 @@ pub(crate) struct Record {
     pub was_blocked: bool,
 }
 
-impl Record {
+impl OperationRecord {
     /// An operation that is not part of a pipeline.
     pub(crate) fn single(
         operation: Operation,
@@ -59,7 +59,7 @@ impl Record {
 
 /// A fault that may lose acknowledged writes. Each cell returns to a state that it has had.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Loss {
+pub(crate) struct PermittedLoss {
     /// That state has all writes that were acknowledged before this time.
     pub kept_before: u64,
     /// It has none that were sent after this time.
@@ -76,8 +76,8 @@ pub(crate) type Messages = BTreeMap<Vec<u8>, Vec<Vec<u8>>>;
 pub(crate) struct Round {
     pub wall_ms: u64,
     pub permits: BTreeSet<Permit>,
-    pub records: Vec<Record>,
-    pub losses: Vec<Loss>,
+    pub records: Vec<OperationRecord>,
+    pub losses: Vec<PermittedLoss>,
     /// What a subscriber got, if one stayed connected.
     pub heard: Option<Messages>,
     /// What was done to the servers, and when.
@@ -88,7 +88,10 @@ impl Round {
     /// Removes the commands that were refused, which must have changed nothing.
     ///
     /// Fails if the round does not permit a refusal, or if it splits a transaction.
-    pub(crate) fn without_refusals(&self, mut record: Record) -> Checked<Option<Record>> {
+    pub(crate) fn without_refusals(
+        &self,
+        mut record: OperationRecord,
+    ) -> Checked<Option<OperationRecord>> {
         let Some(result) = &record.result else {
             return Ok((!record.operation.is_read).then_some(record));
         };
@@ -118,7 +121,7 @@ impl Round {
     }
 }
 
-impl fmt::Display for Record {
+impl fmt::Display for OperationRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let connection = self.connection.map_or("-".into(), |id| id.to_string());
         let result = self.result.as_ref().map_or("no reply".into(), replies::show);

@@ -19,14 +19,14 @@ use crate::{
 
 /// An operation with the time of the wall clock at which it runs.
 #[derive(Clone)]
-pub(crate) struct Step {
+pub(crate) struct ModelStep {
     operation: Rc<Operation>,
     bytes: Rc<[u8]>,
     requests: usize,
     wall_ms: u64,
 }
 
-impl Step {
+impl ModelStep {
     pub(crate) fn new(operation: Operation, wall_ms: u64) -> Self {
         let requests = operation.requests();
         let (bytes, requests) = (encode_all(&requests).into(), requests.len());
@@ -74,7 +74,7 @@ impl Model {
 
     /// Runs a step after those of `path`, whose first must remove all earlier state. Returns its
     /// comparable result.
-    pub(crate) fn run(&mut self, path: &[Step], step: &Step) -> RespValue {
+    pub(crate) fn run(&mut self, path: &[ModelStep], step: &ModelStep) -> RespValue {
         if !std::mem::replace(&mut self.has_state, true) {
             statistics::count("replays of the model");
             for steps in path.chunk_by(|a, b| a.wall_ms == b.wall_ms) {
@@ -96,7 +96,7 @@ impl Model {
     }
 
     /// Runs steps that have the same time.
-    fn execute(&mut self, steps: &[Step]) -> Vec<RespValue> {
+    fn execute(&mut self, steps: &[ModelStep]) -> Vec<RespValue> {
         self.clock.set(steps[0].wall_ms);
         let bytes = Vec::from_iter(steps.iter().map(|step| &*step.bytes)).concat();
         let replies = self.connection.exchange(&bytes, steps.iter().map(|it| it.requests).sum());

@@ -78,7 +78,7 @@ impl Command {
 
 /// How the commands of an operation are sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum RequestForm {
     /// One command by itself.
     Plain,
     Exec,
@@ -99,7 +99,7 @@ pub(crate) struct Operation {
     pub cell: Option<usize>,
     /// The database that it selects first.
     pub db: Option<u8>,
-    pub form: Form,
+    pub form: RequestForm,
     pub commands: Vec<Command>,
     /// The iterations of a script's loop between its commands.
     pub delay: u32,
@@ -109,20 +109,21 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    pub(crate) fn new(cell: Option<usize>, form: Form, commands: Vec<Command>) -> Self {
+    pub(crate) fn new(cell: Option<usize>, form: RequestForm, commands: Vec<Command>) -> Self {
         let is_read = commands.iter().all(|it| it.spec.flags.contains(CommandFlags::READONLY));
         Self { cell, db: None, form, commands, delay: 0, is_read, ends_audit: false }
     }
 
     pub(crate) fn may_block(&self) -> bool {
-        self.form == Form::Plain && self.commands[0].spec.flags.contains(CommandFlags::BLOCKING)
+        self.form == RequestForm::Plain
+            && self.commands[0].spec.flags.contains(CommandFlags::BLOCKING)
     }
 
     /// The same for a server that has no other clients.
     pub(crate) fn for_model(&self) -> Self {
-        let is_exec = self.may_block() || self.form == Form::Watched;
+        let is_exec = self.may_block() || self.form == RequestForm::Watched;
         Self {
-            form: if is_exec { Form::Exec } else { self.form.clone() },
+            form: if is_exec { RequestForm::Exec } else { self.form.clone() },
             delay: 0,
             ..self.clone()
         }
@@ -130,7 +131,11 @@ impl Operation {
 
     /// The same with other commands. A function becomes a script, which reports no version.
     pub(crate) fn with_commands(self, commands: Vec<Command>) -> Self {
-        let form = if let Form::Function(_) = self.form { Form::OpaqueScript } else { self.form };
+        let form = if let RequestForm::Function(_) = self.form {
+            RequestForm::OpaqueScript
+        } else {
+            self.form
+        };
         Self { form, commands, ..self }
     }
 
@@ -138,9 +143,9 @@ impl Operation {
         let mut requests = Vec::from_iter(self.db.map(|db| words(&format!("SELECT {db}"))));
         let mut commands = self.commands.iter().map(|command| command.args.clone());
         match &self.form {
-            Form::Plain => requests.extend(commands),
-            Form::Exec | Form::Watched => {
-                if self.form == Form::Watched {
+            RequestForm::Plain => requests.extend(commands),
+            RequestForm::Exec | RequestForm::Watched => {
+                if self.form == RequestForm::Watched {
                     requests.push(vec!["WATCH".into(), self.commands[0].args[1].clone()]);
                     requests.extend(commands.next());
                 }
@@ -148,12 +153,12 @@ impl Operation {
                 requests.extend(commands);
                 requests.push(words("EXEC"));
             }
-            Form::Script => requests.push(self.script()),
-            Form::OpaqueScript => {
+            RequestForm::Script => requests.push(self.script()),
+            RequestForm::OpaqueScript => {
                 let source = format!("{IS_REFUSAL} local args = ARGV {INTERPRETER} return r");
                 requests.push(self.interpreted("EVAL", &source));
             }
-            Form::Function(name) => requests.push(self.interpreted("FCALL", name)),
+            RequestForm::Function(name) => requests.push(self.interpreted("FCALL", name)),
         }
         requests
     }
@@ -205,8 +210,8 @@ impl Operation {
         // EXECABORT does not say why. A refused WATCH makes the first command a separate one.
         let refusal = replies.iter().find(|reply| replies::refusal(reply).is_some()).cloned();
         match (&self.form, replies.pop().expect("an operation has a request")) {
-            (Form::Plain, reply) => RespValue::Array(vec![reply]),
-            (Form::Watched, RespValue::Array(rest)) => {
+            (RequestForm::Plain, reply) => RespValue::Array(vec![reply]),
+            (RequestForm::Watched, RespValue::Array(rest)) => {
                 let read =
                     if refusal.is_some() { replies::UNJUDGED } else { replies.remove(first + 1) };
                 RespValue::Array([vec![read], rest].concat())

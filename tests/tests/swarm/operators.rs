@@ -11,8 +11,8 @@ use crate::{
     commands::CommandMix,
     connection::{Connection, PASSWORD},
     deployment::Deployment,
-    faults::{Event, Overlap, during_burst, event},
-    history::Loss,
+    faults::{EventOverlap, RoundEvent, during_burst, event},
+    history::PermittedLoss,
     operation::{now, words},
     recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, SINGLE, UNSHARDED, WITH_FAILOVER},
     replies::{
@@ -21,37 +21,41 @@ use crate::{
     },
 };
 
-pub(crate) const OPERATORS: &[Event] = &[
-    event("restart", ALL, Overlap::Any, &[Outage], |it| restart(it, |_, _| {})),
-    event("config-set", ALL, Overlap::Any, &[], set_directives),
-    event("config-rewrite", ALL, Overlap::Any, &[Outage], rewrite_config),
-    event("inspection", ALL, Overlap::Any, &[], inspect),
-    event("ballast", ALL, Overlap::Any, &[], write_ballast),
-    event("background-save", ALL, Overlap::Any, &[], |it| during_burst(it, &["BGSAVE", "PING"])),
-    event("compaction", ALL, Overlap::Any, &[], |it| during_burst(it, &["BGREWRITEAOF", "PING"])),
-    event("reload", ALL, Overlap::Any, &[Outage], |it| during_burst(it, &["DEBUG RELOAD"])),
-    event("cold-records", ALL, Overlap::Any, &[], |it| {
+pub(crate) const OPERATORS: &[RoundEvent] = &[
+    event("restart", ALL, EventOverlap::Any, &[Outage], |it| restart(it, |_, _| {})),
+    event("config-set", ALL, EventOverlap::Any, &[], set_directives),
+    event("config-rewrite", ALL, EventOverlap::Any, &[Outage], rewrite_config),
+    event("inspection", ALL, EventOverlap::Any, &[], inspect),
+    event("ballast", ALL, EventOverlap::Any, &[], write_ballast),
+    event("background-save", ALL, EventOverlap::Any, &[], |it| {
+        during_burst(it, &["BGSAVE", "PING"])
+    }),
+    event("compaction", ALL, EventOverlap::Any, &[], |it| {
+        during_burst(it, &["BGREWRITEAOF", "PING"])
+    }),
+    event("reload", ALL, EventOverlap::Any, &[Outage], |it| during_burst(it, &["DEBUG RELOAD"])),
+    event("cold-records", ALL, EventOverlap::Any, &[], |it| {
         let mode = ["DEBUG COLD NOW", "DEBUG COLD ALL", "DEBUG COLD ALL", "DEBUG COLD OFF"];
         let mode = mode[it.rng.usize(..mode.len())];
         during_burst(it, &["WAITAOF 1 0 100", mode, "PING"])
     }),
-    event("client-pause", ALL, Overlap::Any, &[], |it| {
+    event("client-pause", ALL, EventOverlap::Any, &[], |it| {
         // In Redis too, a pause of all clients includes the one that would end it.
         during_burst(it, &["CLIENT PAUSE 60000 WRITE", "WAIT 1 5", "CLIENT UNPAUSE"])?;
         it.undo.push("CLIENT UNPAUSE".into());
         Ok(())
     }),
-    event("snapshot", UNSHARDED, Overlap::Alone, &[], |it| {
+    event("snapshot", UNSHARDED, EventOverlap::Alone, &[], |it| {
         it.snapshot = save(it);
         Ok(())
     }),
-    event("restore-snapshot", SINGLE, Overlap::Alone, &[Outage], restore_snapshot),
-    event("moved-folder", UNSHARDED, Overlap::First, &[Outage], |it| restart(it, move_folder)),
-    event("deleted-caches", ALL, Overlap::Any, &[Outage], |it| restart(it, delete_caches)),
-    event("failover", WITH_FAILOVER, Overlap::Any, &[Outage], fail_over),
-    event("role-swap", REPLICAS, Overlap::Alone, &[Outage, StaleRead], swap_roles),
-    event("slot-migration", CLUSTERS, Overlap::Any, &[], migrate_slots),
-    event("key-migration", CLUSTERS, Overlap::Alone, &[], migrate_keys),
+    event("restore-snapshot", SINGLE, EventOverlap::Alone, &[Outage], restore_snapshot),
+    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| restart(it, move_folder)),
+    event("deleted-caches", ALL, EventOverlap::Any, &[Outage], |it| restart(it, delete_caches)),
+    event("failover", WITH_FAILOVER, EventOverlap::Any, &[Outage], fail_over),
+    event("role-swap", REPLICAS, EventOverlap::Alone, &[Outage, StaleRead], swap_roles),
+    event("slot-migration", CLUSTERS, EventOverlap::Any, &[], migrate_slots),
+    event("key-migration", CLUSTERS, EventOverlap::Alone, &[], migrate_keys),
 ];
 
 /// Stops a node, lets `change` work on its folder, and starts it.
@@ -201,7 +205,7 @@ fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
     it.node(0).wipe();
     fs::copy(it.top.join("dump.rdb"), it.node(0).dir.join("dump.rdb")).expect("a writable folder");
     it.hosts[0].machine.sync(&it.hosts[0].node.dir);
-    it.round.losses.push(Loss { kept_before, lost_after, at: now() });
+    it.round.losses.push(PermittedLoss { kept_before, lost_after, at: now() });
     it.start(0);
     Ok(())
 }

@@ -18,7 +18,7 @@ use eagle_tests::{
 
 use crate::{
     Checked, commands,
-    deployment::Vocabulary,
+    deployment::KnownNames,
     recipe::Recipe,
     replies, statistics,
     world::{self, PORTS},
@@ -32,7 +32,7 @@ fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
 }
 
 struct Runner {
-    vocabulary: Vocabulary,
+    vocabulary: KnownNames,
     /// The first port of each world that runs at a time.
     ports: Vec<u16>,
     /// The folder of the worlds.
@@ -49,7 +49,7 @@ impl Runner {
                 .map(|it| text(it).to_lowercase())
                 .collect()
         };
-        let vocabulary = Vocabulary {
+        let vocabulary = KnownNames {
             commands: names(&["COMMAND", "LIST"]),
             directives: names(&["CONFIG", "GET", "*"]),
         };

@@ -11,9 +11,9 @@ use eagle_resp::RespValue;
 use crate::{
     Checked,
     cell::Cell,
-    history::{Loss, Messages, Record, Round},
-    model::{Model, Step},
-    operation::{Command, Form, Operation, words},
+    history::{Messages, OperationRecord, PermittedLoss, Round},
+    model::{Model, ModelStep},
+    operation::{Command, Operation, RequestForm, words},
     replies::{self, lists},
     statistics,
 };
@@ -32,7 +32,8 @@ enum EarlyEnd {
 /// leave the same state, and the next round needs only one of them.
 pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked {
     let start_ms = rounds.get(cell.first_round).map_or(0, |round| round.wall_ms);
-    let mut path = Vec::from_iter(cell.removal().into_iter().map(|it| Step::new(it, start_ms)));
+    let mut path =
+        Vec::from_iter(cell.removal().into_iter().map(|it| ModelStep::new(it, start_ms)));
     model.forget_state();
     for (number, round) in rounds.iter().enumerate().skip(cell.first_round) {
         let Some(entries) = entries(cell, round)? else {
@@ -75,19 +76,19 @@ pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked
 }
 
 /// An operation that needs a place in the order.
-struct Entry {
-    record: Record,
-    step: Step,
+struct SearchEntry {
+    record: OperationRecord,
+    step: ModelStep,
     /// The comparable result.
     result: Option<RespValue>,
 }
 
 /// The operations of a cell in a round, or `None` if the model cannot follow them.
-fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<Entry>>> {
+fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<SearchEntry>>> {
     let mut records = Vec::new();
     let own = round.records.iter().filter(|it| it.operation.cell.is_none_or(|id| id == cell.id));
     for record in own {
-        let is_lost = |loss: &Loss| (loss.lost_after..loss.at).contains(&record.sent);
+        let is_lost = |loss: &PermittedLoss| (loss.lost_after..loss.at).contains(&record.sent);
         let record = round.without_refusals(record.clone())?;
         let Some(mut record) = record.filter(|_| !round.losses.iter().any(is_lost)) else {
             continue;
@@ -100,13 +101,18 @@ fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<Entry>>> {
         // It creates its consumer before it blocks.
         if record.operation.may_block() && record.operation.commands[0].has_word("GROUP") {
             let result = Some(RespValue::Array(vec![RespValue::Null]));
-            records.push(Record { result, is_optional: true, connection: None, ..record.clone() });
+            records.push(OperationRecord {
+                result,
+                is_optional: true,
+                connection: None,
+                ..record.clone()
+            });
         }
         records.push(record);
     }
     records.sort_by_key(|record| (record.sent, record.sequence));
-    let entry = |record: Record| Entry {
-        step: Step::new(record.operation.for_model(), round.wall_ms),
+    let entry = |record: OperationRecord| SearchEntry {
+        step: ModelStep::new(record.operation.for_model(), round.wall_ms),
         result: record.result.as_ref().map(|it| replies::comparable(&record.operation, it)),
         record,
     };
@@ -115,7 +121,7 @@ fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<Entry>>> {
 
 /// Replaces each `SPOP` by the removal of the members that it got. Returns false if they are
 /// unknown.
-fn follow_random_choices(record: &mut Record) -> bool {
+fn follow_random_choices(record: &mut OperationRecord) -> bool {
     for (nth, command) in record.operation.commands.iter_mut().enumerate() {
         if !lists("spop", command.spec.name) {
             continue;
@@ -148,10 +154,10 @@ struct OrderSearch<'a> {
     model: &'a mut Model,
     cell: &'a Cell,
     round: &'a Round,
-    entries: &'a [Entry],
+    entries: &'a [SearchEntry],
     done: Vec<bool>,
     /// The writes so far, since the cell's creation.
-    path: Vec<Step>,
+    path: Vec<ModelStep>,
     heard: Option<Messages>,
     /// The states from which no order continues. They are dear, and most searches need none, so
     /// they are kept only after the first failure.
@@ -164,7 +170,7 @@ struct OrderSearch<'a> {
 
 impl OrderSearch<'_> {
     /// Whether the remaining operations have an order. `sent` has the model's messages so far.
-    fn extend(&mut self, sent: &Messages, losses: &[Loss]) -> Result<bool, EarlyEnd> {
+    fn extend(&mut self, sent: &Messages, losses: &[PermittedLoss]) -> Result<bool, EarlyEnd> {
         let before = losses.first().map_or(u64::MAX, |loss| loss.at);
         let open = (0..self.entries.len()).filter(|at| !self.done[*at]);
         let open: Vec<usize> = open.filter(|at| self.entries[*at].record.sent < before).collect();
@@ -194,7 +200,7 @@ impl OrderSearch<'_> {
         open: &[usize],
         due: Option<usize>,
         sent: &Messages,
-        losses: &[Loss],
+        losses: &[PermittedLoss],
     ) -> Result<bool, EarlyEnd> {
         let (entries, Some(due)) = (self.entries, due) else { return Ok(false) };
         let record = |at: usize| &entries[at].record;
@@ -236,7 +242,7 @@ impl OrderSearch<'_> {
 
     /// Whether a read ends an audit during which no write can have taken effect, and before which
     /// no `open` read may belong.
-    fn fixes_state(&self, read: &Record, open: &[usize]) -> bool {
+    fn fixes_state(&self, read: &OperationRecord, open: &[usize]) -> bool {
         let mut writes =
             self.entries.iter().map(|it| &it.record).filter(|it| !it.operation.is_read);
         // Orders with the same state may differ in their messages.
@@ -250,7 +256,7 @@ impl OrderSearch<'_> {
         &mut self,
         done: &[usize],
         sent: &Messages,
-        losses: &[Loss],
+        losses: &[PermittedLoss],
     ) -> Result<bool, EarlyEnd> {
         done.iter().for_each(|at| self.done[*at] = true);
         let is_found = self.extend(sent, losses)?;
@@ -265,7 +271,7 @@ impl OrderSearch<'_> {
         if self.steps > STEPS_MAX {
             return Err(EarlyEnd::TooManySteps);
         }
-        let Entry { record, step, result } = &self.entries[at];
+        let SearchEntry { record, step, result } = &self.entries[at];
         let (wanted, mut sent) = (self.model.run(&self.path, step), sent.clone());
         let mut mismatch =
             result.as_ref().and_then(|got| replies::difference(&record.operation, got, &wanted));
@@ -295,9 +301,9 @@ impl OrderSearch<'_> {
         let reads = self.cell.audit().into_iter().flat_map(|audit| audit.commands);
         let audit = Operation {
             db: self.cell.first_db(),
-            ..Operation::new(None, Form::Exec, reads.collect())
+            ..Operation::new(None, RequestForm::Exec, reads.collect())
         };
-        let state = self.model.run(&self.path, &Step::new(audit, self.round.wall_ms));
+        let state = self.model.run(&self.path, &ModelStep::new(audit, self.round.wall_ms));
         let mut state = crc32fast::hash(&replies::sort_key(&state)).to_le_bytes().to_vec();
         state.extend(sent.values().map(|messages| messages.len() as u8));
         let mut done = self.done.clone();

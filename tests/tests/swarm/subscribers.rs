@@ -6,7 +6,7 @@ use crate::{
     Checked,
     cell::Cell,
     connection::{Connection, wait_for},
-    operation::{Form, Operation},
+    operation::{Operation, RequestForm},
     replies,
 };
 
@@ -54,13 +54,13 @@ impl Subscriber {
 }
 
 /// A client that tracks the keys of some cells for one round.
-pub(crate) struct Tracker {
+pub(crate) struct TrackingClient {
     connection: Connection,
     /// Each key, with its reads and their result.
     cached: Vec<(String, Operation, RespValue)>,
 }
 
-impl Tracker {
+impl TrackingClient {
     pub(crate) fn connect<'a>(
         port: u16,
         mode: &str,
@@ -75,7 +75,7 @@ impl Tracker {
                 let mut reads = cell.key_reads(key);
                 // A change of a consumer group does not touch its key.
                 reads.retain(|read| read.key_indices() == [1]);
-                let operation = Operation::new(None, Form::Exec, reads);
+                let operation = Operation::new(None, RequestForm::Exec, reads);
                 let result = Self::read(&mut connection, &operation)?;
                 cached.push((key.clone(), operation, result));
             }

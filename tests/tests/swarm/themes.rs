@@ -36,12 +36,12 @@ pub(crate) struct Theme {
     pub cell_reads: &'static [&'static str],
     /// These remove that state.
     pub removal: &'static [&'static str],
-    pub mixing: Mixing,
+    pub mixing: ThemeMixing,
 }
 
 /// Which other themes a cell may have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mixing {
+pub(crate) enum ThemeMixing {
     Any,
     /// None, because other commands would expose what Redis leaves undefined.
     Alone,
@@ -58,7 +58,7 @@ pub(crate) const BLANK: Theme = Theme {
     key_reads: &[],
     cell_reads: &[],
     removal: &[],
-    mixing: Mixing::Any,
+    mixing: ThemeMixing::Any,
 };
 
 /// `template` for each of `len` elements, with its number in place of `#`. Only the first six are
@@ -122,7 +122,7 @@ const CORE: &[Theme] = &[
         create: Some(|key, len| vec![format!("PFADD {key} {}", elements("#", len * 3))]),
         key_reads: &["PFCOUNT k"],
         // The string has a cached estimate, which a replica may lack.
-        mixing: Mixing::Alone,
+        mixing: ThemeMixing::Alone,
         ..BLANK
     },
     Theme {
@@ -174,7 +174,7 @@ const CORE: &[Theme] = &[
         create: Some(|key, len| vec![format!("ZADD {key} {}", elements("0 m#", len))]),
         key_reads: &["ZRANGE k 0 -1 WITHSCORES"],
         // Redis defines no lexical order for unequal scores.
-        mixing: Mixing::Alone,
+        mixing: ThemeMixing::Alone,
         ..BLANK
     },
     Theme {
@@ -189,7 +189,7 @@ const CORE: &[Theme] = &[
         ],
         create: Some(|key, len| vec![format!("GEOADD {key} {}", elements("1.#1 1.2# m#", len))]),
         key_reads: &["ZRANGE k 0 -1 WITHSCORES"],
-        mixing: Mixing::Alone,
+        mixing: ThemeMixing::Alone,
         ..BLANK
     },
     Theme {
@@ -251,7 +251,7 @@ const CORE: &[Theme] = &[
             "FT.DICTDUMP $c",
         ],
         removal: &["FT.DROPINDEX $c", "FT.DICTDEL $c m0 m1 m2 m3 m4 m5"],
-        mixing: Mixing::Alone,
+        mixing: ThemeMixing::Alone,
         ..BLANK
     },
     Theme {
@@ -262,7 +262,7 @@ const CORE: &[Theme] = &[
         ],
         cell_reads: &["ACL GETUSER $c"],
         removal: &["ACL DELUSER $c"],
-        mixing: Mixing::Alone,
+        mixing: ThemeMixing::Alone,
         ..BLANK
     },
     Theme {
@@ -271,10 +271,15 @@ const CORE: &[Theme] = &[
         create: Some(|_, _| vec!["FUNCTION LOAD REPLACE $f".into()]),
         cell_reads: &["FUNCTION LIST LIBRARYNAME $c WITHCODE"],
         removal: &["FUNCTION DELETE $c"],
-        mixing: Mixing::Extra,
+        mixing: ThemeMixing::Extra,
         ..BLANK
     },
-    Theme { name: "subscribers", templates: &["PUBLISH $p $u"], mixing: Mixing::Extra, ..BLANK },
+    Theme {
+        name: "subscribers",
+        templates: &["PUBLISH $p $u"],
+        mixing: ThemeMixing::Extra,
+        ..BLANK
+    },
 ];
 
 /// All themes.

@@ -18,8 +18,8 @@ use crate::{
     client::{Client, Departure},
     commands::CommandMix,
     connection::{Connection, wait_for},
-    history::Record,
-    operation::{Form, Operation, now},
+    history::OperationRecord,
+    operation::{Operation, RequestForm, now},
     recipe::Recipe,
     replies::{self, Permit},
     statistics,
@@ -28,7 +28,7 @@ use crate::{
 /// How long a burst waits for its replies, in microseconds. Slower clients miss the next one.
 const BURST_US: u64 = 40_000;
 /// A client that waits longer than this makes the others try another node.
-const PATIENCE_US: u64 = 400_000;
+const REROUTE_AFTER_US: u64 = 400_000;
 /// The bursts of a round that follow each other without a pause.
 const BURSTS_MIN: u64 = 6;
 
@@ -47,7 +47,7 @@ pub(crate) struct Workload<'a> {
     asked: Vec<(usize, Operation)>,
     pub cells: Vec<Cell>,
     pub permits: BTreeSet<Permit>,
-    pub records: Vec<Record>,
+    pub records: Vec<OperationRecord>,
     last_number: u32,
     buffer: Vec<u8>,
 }
@@ -95,7 +95,7 @@ impl<'a> Workload<'a> {
             let before = self.records.len();
             self.send_burst(&live, wall_ms);
             self.receive(BURST_US)?;
-            let is_served = |it: &Record| {
+            let is_served = |it: &OperationRecord| {
                 it.result.as_ref().is_some_and(|it| replies::first_refusal(it).is_none())
             };
             let was_served = self.records[before..].iter().any(is_served);
@@ -189,7 +189,7 @@ impl<'a> Workload<'a> {
                 let is_new = client.id.is_none();
                 client.oldest().map(|it| {
                     !it.operation.may_block()
-                        && (is_new || now().saturating_sub(it.sent) > PATIENCE_US)
+                        && (is_new || now().saturating_sub(it.sent) > REROUTE_AFTER_US)
                 })
             }));
             self.last_number += 1;
@@ -215,9 +215,10 @@ impl<'a> Workload<'a> {
         let client = self.clients.iter_mut().find(|client| is_usable(client))?;
         for operation in operations {
             self.last_number += 1;
-            let record = Record::single(operation, (u64::MAX, u64::MAX), RespValue::Null);
+            let record = OperationRecord::single(operation, (u64::MAX, u64::MAX), RespValue::Null);
             let (connection, sequence) = (Some(client.number), self.last_number);
-            client.push(Record { connection, sequence, result: None, ..record }, is_asking);
+            client
+                .push(OperationRecord { connection, sequence, result: None, ..record }, is_asking);
         }
         Some(client)
     }
@@ -251,9 +252,9 @@ impl<'a> Workload<'a> {
     }
 
     /// Records an answered operation, and follows its redirection. Returns whether the node serves.
-    fn note(&mut self, mut record: Record, node: usize) -> bool {
+    fn note(&mut self, mut record: OperationRecord, node: usize) -> bool {
         let (operation, result) = (&record.operation, record.result.as_ref().expect("a reply"));
-        if operation.form != Form::Plain {
+        if operation.form != RequestForm::Plain {
             let replies = operation.commands.iter().zip(replies::parts(result));
             replies.for_each(|(command, reply)| statistics::count_success(&command.args, reply));
         }
@@ -264,7 +265,7 @@ impl<'a> Workload<'a> {
             Some(owner) if line.contains("MOVED") => {
                 self.routes[self.route(operation.cell)] = owner;
             }
-            Some(target) if operation.form != Form::Watched => {
+            Some(target) if operation.form != RequestForm::Watched => {
                 self.asked.push((target, operation.clone()));
             }
             _ => {}
@@ -277,7 +278,7 @@ impl<'a> Workload<'a> {
         }
         let has_failed = matches!(replies::parts(result), [RespValue::Error(_)]);
         if has_failed && self.is_proposal(operation) && self.permits.contains(&Permit::Outage) {
-            record = Record {
+            record = OperationRecord {
                 result: None,
                 is_optional: true,
                 connection: None,
@@ -334,9 +335,9 @@ impl<'a> Workload<'a> {
             let ended = if is_late || is_proposal { u64::MAX } else { now() };
             let connection = record.connection.filter(|_| !is_proposal);
             // `WATCH` may have aborted it.
-            let ends_prefix = ends_prefix && record.operation.form != Form::Watched;
+            let ends_prefix = ends_prefix && record.operation.form != RequestForm::Watched;
 
-            self.records.push(Record {
+            self.records.push(OperationRecord {
                 ended,
                 connection,
                 ends_prefix,
@@ -390,7 +391,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Repeats an operation until it is served, while no other runs.
-    pub(crate) fn run_alone(&mut self, operation: &Operation) -> Checked<Record> {
+    pub(crate) fn run_alone(&mut self, operation: &Operation) -> Checked<OperationRecord> {
         wait_for(|| {
             let before = self.records.len();
             self.send(self.routes[self.route(operation.cell)], vec![operation.clone()], false);

@@ -6,10 +6,10 @@ use crate::{
     Checked,
     commands::CommandMix,
     connection::Connection,
-    copies::{self, Audits},
-    deployment::{Deployment, NODES_MAX, Vocabulary},
+    copies::{self, RoundAudits},
+    deployment::{Deployment, KnownNames, NODES_MAX},
     directives,
-    faults::{Event, FAULTS, KILL_ALL, Overlap},
+    faults::{EventOverlap, FAULTS, KILL_ALL, RoundEvent},
     history::{Messages, Round},
     model::Model,
     node::{Node, PORTS_PER_NODE},
@@ -17,7 +17,7 @@ use crate::{
     recipe::{REPLICAS, Recipe, SINGLE},
     replies::Permit,
     search, statistics,
-    subscribers::{Subscriber, Tracker},
+    subscribers::{Subscriber, TrackingClient},
     workload::Workload,
 };
 
@@ -29,16 +29,16 @@ struct World<'a> {
     recipe: &'a Recipe,
     deployment: Deployment<'a>,
     workload: Workload<'a>,
-    events: Vec<&'static Event>,
+    events: Vec<&'static RoundEvent>,
     /// What is permitted in all further rounds.
     permits: BTreeSet<Permit>,
     spare: Node,
     rounds: Vec<Round>,
-    audits: Vec<Audits>,
+    audits: Vec<RoundAudits>,
 }
 
 /// Runs a world in the folder `top`, where it leaves its history and logs.
-pub(crate) fn run(recipe: &Recipe, vocabulary: &Vocabulary, top: &Path, port: u16) -> Checked {
+pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u16) -> Checked {
     let extra_node = |name, nth| Node::new(top, name, port + (NODES_MAX + nth) * PORTS_PER_NODE);
     let mut known = vocabulary.directives.clone();
     if recipe.has("redis") {
@@ -106,12 +106,12 @@ impl World<'_> {
         for _ in 0..ROUNDS {
             let drawn = (0..rng.usize(1..=3)).filter_map(|_| rng.choice(&self.events).copied());
             let mut events = Vec::from_iter(drawn);
-            if events.first().is_some_and(|first| first.overlap == Overlap::Alone) {
+            if events.first().is_some_and(|first| first.overlap == EventOverlap::Alone) {
                 events.truncate(1);
             }
             let mut nth = 0;
             events.retain(|event| {
-                std::mem::replace(&mut nth, 1) == 0 || event.overlap == Overlap::Any
+                std::mem::replace(&mut nth, 1) == 0 || event.overlap == EventOverlap::Any
             });
             self.run_round(&events, false)?;
             // No sum of these is an expiry time. Redis keeps a key in that millisecond too.
@@ -132,7 +132,7 @@ impl World<'_> {
         self.run_round(if can_crash { &[&KILL_ALL] } else { &[] }, true)
     }
 
-    fn run_round(&mut self, events: &[&Event], is_last: bool) -> Checked {
+    fn run_round(&mut self, events: &[&RoundEvent], is_last: bool) -> Checked {
         let (number, wall_ms) = (self.rounds.len(), self.deployment.clock.now_ms());
         let mut permits = self.permits.clone();
         permits.extend(events.iter().flat_map(|event| event.permits));
@@ -148,7 +148,8 @@ impl World<'_> {
         self.remove_expired(&live)?;
         let mode = ["ON", "ON BCAST"][number % 2];
         let cells = live.iter().map(|id| &self.workload.cells[*id]);
-        let tracker = self.recipe.has("tracking").then(|| Tracker::connect(primary, mode, cells));
+        let tracker =
+            self.recipe.has("tracking").then(|| TrackingClient::connect(primary, mode, cells));
         let (sender, bursts) = mpsc::channel();
         let deployment = &mut self.deployment;
         deployment.bursts = Some(sender);
@@ -196,7 +197,7 @@ impl World<'_> {
     fn check_listeners(
         &mut self,
         subscribers: Vec<Option<Subscriber>>,
-        tracker: Option<Option<Tracker>>,
+        tracker: Option<Option<TrackingClient>>,
         port: u16,
     ) -> Checked {
         let permits = &self.deployment.round.permits;
@@ -204,7 +205,7 @@ impl World<'_> {
             return Ok(());
         }
         let mut is_connected =
-            tracker.map_or(Ok(true), |it| it.map_or(Ok(false), Tracker::check))?;
+            tracker.map_or(Ok(true), |it| it.map_or(Ok(false), TrackingClient::check))?;
         let read = |it: Option<Subscriber>| it?.read_all(&mut Connection::open(port, 2)?);
         let heard: Option<Vec<_>> = subscribers.into_iter().map(read).collect();
         is_connected &= heard.is_some();
@@ -248,7 +249,7 @@ impl World<'_> {
         let operations =
             Vec::from_iter(cells.into_iter().flat_map(|id| self.workload.cells[id].audit()));
         let records = operations.iter().map(|operation| self.workload.run_alone(operation));
-        let audits = Audits { wall_ms, records: records.collect::<Checked<_>>()? };
+        let audits = RoundAudits { wall_ms, records: records.collect::<Checked<_>>()? };
         copies::check_replicas(&mut self.deployment, &audits)?;
         let of_snapshot = copies::audit_snapshot(&mut self.deployment, &mut self.spare, &audits)?;
         self.workload.records.extend(of_snapshot);

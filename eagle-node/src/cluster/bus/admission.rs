@@ -212,7 +212,7 @@ impl BusAdmission {
         let (config, peer) = ((self.config)(), PeerAddr::Tcp { remote, local });
         let (limit, now_us) =
             (config.auth_failures_per_minute, self.started.elapsed().as_micros() as u64);
-        // A node that demands no password may still know that of the others, and can prove it.
+        // If this node demands no password, its configuration may still have the peer's password.
         let is_open = config.acl.has_anonymous_cluster_admin();
         let own_logins = if is_open { config.join_logins() } else { Vec::new() };
         offered.iter().find_map(|sealed| {

@@ -102,7 +102,7 @@ impl ClusterThread {
     /// When the node sent the last ReadIndex request whose result it has applied.
     fn last_read_index_us(&mut self, now_us: u64) -> Option<u64> {
         let member = &mut self.control_plane.raft_member;
-        // The Raft member is that of the old cluster until a join is stored.
+        // Until this node has stored its join, `member` still belongs to its previous cluster.
         if !member.is_caught_up() || !self.control_plane.local_writes.is_empty() {
             return None;
         }
