@@ -410,8 +410,10 @@ impl Core {
         if !row.spec.accepts_argc(args.len()) {
             return self.refuse_arity(session, row);
         }
-        if !session.is_authenticated() && !row.spec.flags.contains(CommandFlags::NO_AUTH) {
-            return self.deny_command(session, (row, args), b"NOAUTH Authentication required.");
+        if !session.is_authenticated()
+            && let Some(flow) = self.check_before_login(session, row, args)
+        {
+            return flow;
         }
         if session.access.needs_checks
             && let Some(flow) = self.check_access(session, row, &resolved, args, now)

@@ -53,7 +53,11 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
 /// Whether a client's certificate names another user, which the node has just learned of and should
 /// have known when the client connected. Such a client must connect again: a change of its user
 /// would leave it with what it has started as the old one, such as `MONITOR`.
-fn has_missed_certificate_user(session: &Session, config: &Config, before: &acl::Acl) -> bool {
+pub(super) fn has_missed_certificate_user(
+    session: &Session,
+    config: &Config,
+    before: &acl::Acl,
+) -> bool {
     let Some(names) = &session.access.certificate_names else { return false };
     let Some(Ok(user)) = config.acl.find_certificate_user(names, config.tls.user_field) else {
         return false;
@@ -136,6 +140,7 @@ impl Core {
         self.refresh_shared_users(now);
         let Some(mut session) = self.sessions.take(conn) else { return };
         match self.config.acl.find_certificate_user(names, self.config.tls.user_field) {
+            Some(Ok(_)) if session.is_protected() => {}
             Some(Ok(user)) => {
                 session.log_in(user);
                 session.access.login = Some(LoginRecord::by_certificate(now.mono_us).into());

@@ -12,3 +12,4 @@
 pub mod primary;
 pub mod replica;
 pub mod rewind;
+mod user_barrier;

@@ -223,6 +223,7 @@ fn start_services(
     loopback: Arc<LoopbackListeners>,
     cluster: Option<Arc<ClusterHandle>>,
     shutdown: &Arc<ShutdownState>,
+    clock: NodeClock,
     waker: &CoreWaker,
     (saved_backlog, resume_file): (Option<SavedBacklog>, Option<ResumeFile>),
 ) -> io::Result<(ReplSender, SnapshotSender, JobContext)> {
@@ -230,8 +231,14 @@ fn start_services(
     let replicas =
         start::start_replication(shared, move |core| core_waker.signal(core), saved_backlog)?;
     let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())?;
-    let replica_controller =
-        start::start_replica_controller(&loopback, shared, &replicas, shutdown, resume_file)?;
+    let replica_controller = start::start_replica_controller(
+        &loopback,
+        shared,
+        &replicas,
+        shutdown,
+        clock,
+        resume_file,
+    )?;
     let migrator = start::start_migrator(&loopback, shared, &replicas, cluster.as_ref())?;
     Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, cluster, migrator)))
 }
@@ -296,9 +303,16 @@ impl ServerNode {
         let handle = ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker));
         let cluster = handle?.map(Arc::new);
         let resume = resume::open(pool_set.as_ref(), &pools, &shared);
-        let (replicas, snapshots, job_context) =
-            start_services(&shared, loopback, cluster, &shutdown, &waker, (saved_backlog, resume))
-                .map_err(|error| StartError::System { operation: "start a thread", error })?;
+        let (replicas, snapshots, job_context) = start_services(
+            &shared,
+            loopback,
+            cluster,
+            &shutdown,
+            clock,
+            &waker,
+            (saved_backlog, resume),
+        )
+        .map_err(|error| StartError::System { operation: "start a thread", error })?;
         let addresses = listeners.addresses();
         let handles = NodeHandles {
             shared,

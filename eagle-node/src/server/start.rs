@@ -48,6 +48,7 @@ use crate::{
     },
     log::pluralize,
     origin::{CoreId, TurnTime},
+    os::clock::NodeClock,
     os::{
         address_space,
         cpus::{self, CpuPlacement},
@@ -529,12 +530,14 @@ pub(super) fn start_replica_controller(
     shared: &Arc<SharedState>,
     repl_sender: &primary::ReplSender,
     shutdown: &Arc<ShutdownState>,
+    clock: NodeClock,
     resume_file: Option<ResumeFile>,
 ) -> io::Result<ReplicaController> {
     let pause = Box::new(FailoverPause(shutdown.clone()));
     ReplicaController::start(
         loopback.clone(),
         shared.clone(),
+        clock,
         tls_proxy::connect,
         relay_to(repl_sender),
         pause,

@@ -44,6 +44,7 @@ fn describe(action: LinkAction) -> Option<String> {
         LinkAction::SavePosition(None) => "forget".to_owned(),
         LinkAction::Acknowledge { applied, .. } => format!("ack {applied}"),
         LinkAction::ReportBackoff(_, delay_ms) => format!("back off {delay_ms}"),
+        LinkAction::AwaitUsers(version) => format!("await users {version}"),
         LinkAction::ReportUp { .. } | LinkAction::Relay(_) => return None,
     })
 }

@@ -321,3 +321,37 @@ fn a_cluster_on_several_hosts_keeps_running_without_a_secret() {
         assert_eq!(hosts.run_on(0, || run_eagledb(&status)).0 == 0, mode == "no");
     }
 }
+
+#[test]
+#[ignore = "long: needs network namespaces"]
+fn protected_mode_refuses_clients_but_no_member() {
+    // The password is removed, and the replica must connect again.
+    let hosts = VirtualHosts::new(1);
+    let own = hosts.address(0);
+    let args = format!(
+        "--shards 2 --failover-group main --cluster-join {own}:{PORT} --bind {own} 127.0.0.1 \
+         --cluster-announce-ip {own} --requirepass pw --cluster-node-timeout 3600000"
+    );
+    let args: Vec<&str> = args.split(' ').collect();
+    let servers = [PORT, PORT + 1].map(|port| {
+        let dir = Arc::new(TempDir::new().expect("a directory"));
+        let start = || ServerProcess::start_at(&eagledb_path(), &dir, port, &[], &args);
+        hosts.run_on(0, start).expect("it starts")
+    });
+    let call = |line: &str| {
+        let mut client = hosts.run_on(0, || RawClient::connect(servers[0].address()));
+        client.call(&["AUTH", "default", "pw"]);
+        text(&client.call(&Vec::from_iter(line.split(' '))))
+    };
+    wait_until("a replica", || call("INFO replication").contains("eagle_replicas_in_sync:1"));
+    assert_eq!(call("ACL SETUSER default nopass"), "OK");
+    assert_eq!(call("CLIENT KILL TYPE replica"), "Integer(1)");
+    assert_eq!(call("SET key value"), "OK");
+    for request in [&["PING"][..], &["AUTH", "default", "pw"], &["HELLO", "3"], &["RESET"]] {
+        let address = format!("{own}:{PORT}").parse().expect("an address");
+        let mut client = hosts.run_on(0, || RawClient::connect(address));
+        assert!(text(&client.call(&["AUTH", "cluster node", "pw"])).starts_with("WRONGPASS"));
+        assert!(text(&client.call(request)).starts_with("DENIED"), "{request:?}");
+        assert!(client.reply().is_err());
+    }
+}

@@ -16,13 +16,13 @@ use crate::{
         sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
     },
     config::Config,
-    shared::SharedState,
+    shared::{SharedState, cluster::USER_CONFIRMATION_US},
     topology::{Topology, TopologyProposal},
 };
 
-/// How long a ReadIndex confirms the users, in microseconds, with a margin for clock drift.
-const CONFIRMATION_US: u64 = PROPAGATION_TIMEOUT_MS * 900;
-/// Maximum ticks between those requests. The rest of that period is left for the round trip.
+// The difference is a margin for clock drift.
+const _: () = assert!(USER_CONFIRMATION_US <= PROPAGATION_TIMEOUT_MS * 900);
+/// Maximum ticks between ReadIndex requests. The rest of a confirmation is left for the round trip.
 const REQUEST_TICKS_MAX: u64 = 3;
 
 /// See the [module](self).
@@ -46,7 +46,7 @@ struct UserConfirmation {
 impl UserConfirmation {
     /// Records that the users have all changes that were committed before this time.
     fn renew(&mut self, requested_us: u64) {
-        self.until_us = requested_us + CONFIRMATION_US;
+        self.until_us = requested_us + USER_CONFIRMATION_US;
     }
 
     /// Since when the users may be outdated, if a change that arrives now may have been
@@ -84,7 +84,9 @@ impl ClusterThread {
         }
         let now_us = self.clock.mono_us();
         let outdated_since_us = users.confirmation.outdated_since_us(now_us);
-        users.sharing.adopt(&self.shared, self.control_plane.topology(), outdated_since_us);
+        let topology = self.control_plane.topology();
+        users.sharing.adopt(&self.shared, topology, outdated_since_us);
+        self.shared.cluster.set_users_version(topology.shared_users().version);
 
         let is_ready = !is_provisional || self.has_shared_users(&config);
         let requested_us = self.last_read_index_us(now_us).filter(|_| is_ready);

@@ -254,7 +254,6 @@ impl SlotMigrator {
         let mut target =
             ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())?;
         target.timeout = REPLY_TIMEOUT;
-        target.announce_node()?;
         target.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let node_password = self.shared.cluster.login_password(node);
         if let Some(password) = node_password.or_else(|| config.cluster.node_password())
@@ -262,6 +261,7 @@ impl SlotMigrator {
         {
             return Ok((target, Some([NODE_USER.to_vec(), password.into_bytes()])));
         }
+        target.announce_node()?;
         let [user, password] = config.node_credentials();
         if password.is_empty() {
             return Ok((target, None));

@@ -4,7 +4,7 @@
 //! A session that is *marked for flush* has its replies sent and its limits checked at the end of
 //! the event loop iteration.
 
-use super::{Session, client_limit};
+use super::{Session, client_limit, state::AuthState};
 use crate::{
     core::{
         Core,
@@ -52,7 +52,13 @@ impl Core {
         self.metrics.stats.connections += 1;
         client_limit::admit(self, &mut session, now);
         if let Some(line) = dispatch::protected_mode_error(&self.config, &session.peer) {
-            client_limit::refuse(&mut session, line);
+            // A member logs in with its key, whatever the default user is.
+            if self.shared.cluster.view().is_some_and(|view| view.topology.nodes().count() > 1) {
+                (session.access.auth_state, session.access.was_authenticated) =
+                    (AuthState::Protected, false);
+            } else {
+                client_limit::refuse(&mut session, line);
+            }
         }
         self.sessions.put_back(session);
     }

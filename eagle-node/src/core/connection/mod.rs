@@ -376,7 +376,12 @@ impl Session {
     /// Whether it may run commands: it has logged in, or need not.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.access.auth_state != AuthState::Required
+        !matches!(self.access.auth_state, AuthState::Required | AuthState::Protected)
+    }
+
+    /// Whether protected mode refuses it, unless it logs in as a member of the cluster.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.access.auth_state == AuthState::Protected
     }
 
     /// Whether it is an internal session, whose commands come from one of the node's threads:
@@ -436,7 +441,7 @@ impl Session {
             self.access.auth_state = AuthState::Required;
             return false;
         };
-        if self.access.auth_state != AuthState::Authenticated {
+        if matches!(self.access.auth_state, AuthState::Required | AuthState::NotRequired) {
             self.access.auth_state = if acl.default_user().allows_passwordless_login() {
                 AuthState::NotRequired
             } else {

@@ -20,6 +20,8 @@ const WATCH_OVERHEAD_BYTES: usize = 160;
 pub(super) enum AuthState {
     /// It has to log in before it may run commands.
     Required,
+    /// Protected mode refuses it, unless it logs in as a member of the cluster.
+    Protected,
     /// It connected while the default user had a password, which has since been removed.
     NotRequired,
     /// It has logged in, or the default user had no password when it connected.

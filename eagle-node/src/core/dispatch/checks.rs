@@ -10,7 +10,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    acl::{AclDenial, log::DenialReason},
+    acl::{AclDenial, NODE_USER, log::DenialReason},
     audit::AuditOutcome,
     core::{
         Core,
@@ -18,7 +18,7 @@ use crate::{
         cluster::failover_group,
         connection::Session,
         dispatch::{
-            audit_trail,
+            PROTECTED_MODE_DENIED, audit_trail,
             context::{DecodedRequest, DispatchFlow},
         },
         metrics::errors::{EXEC_ABORTED, ReplyOrigin},
@@ -196,6 +196,26 @@ impl Core {
         }
         let line = self.denial_error(session, row, args, denied, now);
         self.deny_command(session, (row, args), &line)
+    }
+
+    /// Returns `Some` if a session that has not logged in may not send this command.
+    #[cold]
+    pub(super) fn check_before_login(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+        args: Args<'_>,
+    ) -> Option<DispatchFlow> {
+        if session.is_protected() {
+            let is_node_login = row.spec.name == "auth" && args.len() == 3 && &args[1] == NODE_USER;
+            return (!is_node_login).then(|| {
+                let flow = session.reply_error(PROTECTED_MODE_DENIED);
+                session.close_after_error();
+                flow
+            });
+        }
+        (!row.spec.flags.contains(CommandFlags::NO_AUTH))
+            .then(|| self.deny_command(session, (row, args), b"NOAUTH Authentication required."))
     }
 
     /// Refuses a command for lack of a login or a permission.

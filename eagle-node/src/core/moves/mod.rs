@@ -30,6 +30,7 @@ use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::MemoryCounter;
 
 use crate::{
+    acl::Acl,
     core::{
         Core,
         cluster::failover_group,
@@ -38,6 +39,7 @@ use crate::{
         event::CoreActions,
         notify::tables::{ClientTracking, Subscription, TrackingMode},
         rpc::report::SubscriptionKind,
+        users::has_missed_certificate_user,
     },
     engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},
@@ -341,7 +343,8 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     // If this core is behind instead, it refreshes the user with all others.
     let has_missed_change = arrival.config_version < core.config_version;
     if has_missed_change
-        && !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions())
+        && (has_missed_certificate_user(&session, &core.config, &Acl::default())
+            || !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions()))
     {
         session.close_state = CloseState::Immediate;
     }

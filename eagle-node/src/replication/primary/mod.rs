@@ -79,6 +79,7 @@ use crate::{
     engine::replication::{StreamBatch, StreamEvent},
     import::files::unix_ms,
     origin::CoreId,
+    replication::user_barrier,
     shared::{
         SharedState,
         replication::{
@@ -180,6 +181,8 @@ pub struct ReplicationSource {
     last_command_offset: u64,
     /// The offset after the last write. Only PINGs and Pub/Sub messages follow it.
     last_write_offset: u64,
+    /// The version of the shared users that this node has last announced in its stream.
+    announced_users: u64,
     /// The database selected at the end of a relayed stream.
     selected_db: u64,
     wait_requests: WaitRequests,
@@ -240,6 +243,7 @@ impl ReplicationSource {
             trimmed: TrimState::default(),
             last_command_offset: 0,
             last_write_offset: 0,
+            announced_users: 0,
             selected_db: 0,
             wait_requests: WaitRequests::default(),
             is_active: false,
@@ -318,6 +322,9 @@ impl ReplicationSource {
 
     /// Adds a batch of a core's events to the stream.
     fn append_batch(&mut self, batch: &StreamBatch) {
+        if !batch.bytes.is_empty() {
+            self.announce_users();
+        }
         let (mut start, before, now) = (0, self.backlog.end(), self.now);
         let mut unfed = (before, self.merger.selected_db());
         self.advance_backup(batch.unix_ms);
@@ -438,6 +445,15 @@ impl ReplicationSource {
         if self.is_active && !self.is_relayed && !self.links.is_empty() {
             self.backlog.append(&encode(&[b"REPLCONF", b"GETACK", b"*"]));
             self.publish_offset();
+        }
+    }
+
+    /// Puts the version of the shared users into the stream, if that has changed.
+    fn announce_users(&mut self) {
+        let version = self.shared.cluster.users_version();
+        if version != self.announced_users && self.is_active && !self.is_relayed {
+            self.backlog.append(&user_barrier::encode_barrier(version));
+            self.announced_users = version;
         }
     }
 

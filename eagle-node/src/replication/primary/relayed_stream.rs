@@ -174,7 +174,7 @@ impl ReplicationSource {
         self.disconnect_replicas(|_| true);
         (self.is_relayed, self.merger, self.last_command_offset) =
             (false, StreamMerger::default(), self.backlog.end());
-        self.last_write_offset = self.last_command_offset;
+        (self.last_write_offset, self.announced_users) = (self.last_command_offset, 0);
         (self.may_resync, self.last_replica_seen) = (true, self.now);
         self.shared.replicas.set_streams_without_cut(true);
     }

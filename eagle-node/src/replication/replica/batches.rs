@@ -38,6 +38,7 @@ use crate::{
         stream_parts::{self, PartList},
     },
     origin::CoreId,
+    replication::user_barrier::decode_barrier,
     scheduling::SPREAD_CORES_MIN,
     shared::colocation::KeyColocation,
     table,
@@ -308,7 +309,7 @@ impl StreamBatcher {
         self.to_relay.reserve(bytes.len());
         let result = loop {
             match parser.next() {
-                Ok(Some(request)) => self.add_request(request),
+                Ok(Some(request)) => self.add_request(request, actions),
                 end => break end.map(drop),
             }
         };
@@ -332,7 +333,7 @@ impl StreamBatcher {
         actions.push_back(LinkAction::Relay(BacklogMessage::Chunk(chunk)));
     }
 
-    fn add_request(&mut self, request: &[u8]) {
+    fn add_request(&mut self, request: &[u8], actions: &mut VecDeque<LinkAction>) {
         let mut args = iter_args(request);
         let (name, first) = (args.next(), args.next());
         let is = |other: &[u8]| name.is_some_and(|name| name.eq_ignore_ascii_case(other));
@@ -372,6 +373,7 @@ impl StreamBatcher {
         }
         if is(b"REPLCONF") {
             self.ack_requested_at = self.position.end;
+            actions.extend(decode_barrier(first, args.next()).map(LinkAction::AwaitUsers));
         }
     }
 

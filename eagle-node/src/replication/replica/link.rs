@@ -42,6 +42,7 @@ use crate::{
     config::{Config, PoolMode, SyncMode},
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
+    replication::user_barrier,
     shared::replication::data_set::DataSetRecord,
     shared::{
         cluster::healing::HealingSchedule,
@@ -249,6 +250,8 @@ impl PrimaryLink {
                 LinkAction::ReportUp { position, was_full_sync } => {
                     self.report_up(&position, was_full_sync, config)?;
                 }
+                // A link that stops applies all that it has received, for a promotion.
+                LinkAction::AwaitUsers(version) => _ = self.wait_for_users(Some(version)),
                 LinkAction::Apply(batch) => {
                     let sent = self.applier.send(&batch, config);
                     sent.map_err(|error| self.diverge(error))?;
@@ -266,6 +269,11 @@ impl PrimaryLink {
             }
         }
         Ok(count)
+    }
+
+    fn wait_for_users(&self, version: Option<u64>) -> bool {
+        let LinkContext { shared, clock, .. } = &self.context;
+        user_barrier::wait_for_users(shared, *clock, version, || self.is_stopped())
     }
 
     /// Sends a message to the replication thread. The queue has no limit, so the link regularly
@@ -404,6 +412,10 @@ impl PrimaryLink {
     }
 
     fn load_full_sync(&mut self, offset: u64) -> Result<(), LinkError> {
+        // The snapshot replaces the barriers before it.
+        if !self.wait_for_users(None) {
+            return Err(ConnectionError::Stopped.into());
+        }
         let Some(mut connection) = self.connection.take() else { return Ok(()) };
         let (spool, kind) = full_sync::full_sync(self, &mut connection, offset)?;
         self.loaded_kind = kind;

@@ -103,6 +103,8 @@ pub enum LinkAction {
         /// Whether a full sync has loaded the data.
         was_full_sync: bool,
     },
+    /// Wait until the node has this version of the shared users.
+    AwaitUsers(u64),
     /// Send requests to a core.
     Apply(RequestBatch),
     /// Store this position for a restart, or forget the stored one.

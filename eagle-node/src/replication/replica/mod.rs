@@ -58,6 +58,7 @@ use self::{
 pub use self::{error::RoleChangeError, failover::WritePause, group_file::read_synced_group};
 use crate::{
     client::{LoopbackListeners, TlsConnectFn},
+    os::clock::NodeClock,
     os::threads::spawn_named,
     shared::{SharedState, replication::failover::FailoverRequest},
     topology::GroupId,
@@ -93,6 +94,7 @@ impl ReplicaController {
     pub(crate) fn start(
         listeners: Arc<LoopbackListeners>,
         shared: Arc<SharedState>,
+        clock: NodeClock,
         tls_connect: TlsConnectFn,
         relay: RelayFn,
         pause: Box<dyn WritePause>,
@@ -102,6 +104,7 @@ impl ReplicaController {
         let context = LinkContext {
             listeners: listeners.clone(),
             shared: shared.clone(),
+            clock,
             tls_connect,
             relay: relay.clone(),
             resume_file: resume_file.map(Arc::new),

@@ -51,7 +51,7 @@ use crate::{
         FULL_SYNC_MARKER,
         files::{await_marker_removal, unix_ms, write_import_marker},
     },
-    os::threads::spawn_named,
+    os::{clock::NodeClock, threads::spawn_named},
     shared::replication::data_set::DataSetRecord,
     shared::{SharedState, cluster::failover_group::UNKNOWN_PRIMARY, status::events::EventKind},
     topology::GroupId,
@@ -66,6 +66,7 @@ const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct LinkContext {
     pub(super) listeners: Arc<LoopbackListeners>,
     pub(super) shared: Arc<SharedState>,
+    pub(super) clock: NodeClock,
     pub(super) tls_connect: TlsConnectFn,
     pub(super) relay: RelayFn,
     /// `None` without pools.

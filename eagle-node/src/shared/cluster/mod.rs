@@ -26,6 +26,9 @@ use self::{migration::SlotMigrations, traffic::BusTraffic};
 use super::published::RcuCell;
 use crate::topology::{NodeId, NodeKey, NodePublicKey, Topology, TopologyProposal};
 
+/// How long a ReadIndex confirms the shared users, in microseconds from its request.
+pub(crate) const USER_CONFIRMATION_US: u64 = 900_000;
+
 /// The published cluster state. [`Default`]: the node is not in a cluster.
 #[derive(Debug)]
 pub struct ClusterState {
@@ -43,6 +46,8 @@ pub struct ClusterState {
     confirmed_epoch: AtomicU64,
     /// See [`Self::are_users_confirmed`].
     users_confirmed_until_us: AtomicU64,
+    /// See [`Self::users_version`].
+    users_version: AtomicU64,
     /// The state of atomic slot migrations.
     pub migrations: SlotMigrations,
     /// A [`failover_group::GroupService`].
@@ -181,6 +186,7 @@ impl Default for ClusterState {
             proposal_waker,
             confirmed_epoch,
             users_confirmed_until_us: AtomicU64::new(u64::MAX),
+            users_version: AtomicU64::new(0),
             migrations,
             group_service: AtomicU8::new(0),
             observers: RcuCell::new(Vec::new()),
@@ -197,6 +203,15 @@ impl ClusterState {
 
     pub(crate) fn confirm_users_until(&self, until_us: u64) {
         self.users_confirmed_until_us.store(until_us, Ordering::Release);
+    }
+
+    /// The version of the shared users that the configuration has. 0 if there are none.
+    pub(crate) fn users_version(&self) -> u64 {
+        self.users_version.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_users_version(&self, version: u64) {
+        self.users_version.store(version, Ordering::Release);
     }
 
     /// The current view. `None` if the node is not in a cluster.

@@ -1,6 +1,6 @@
 //! Who may join, leave or change a failover group: by its password, and by `cluster-secret`.
 
-use std::{fs, sync::Arc};
+use std::{fs, sync::Arc, thread};
 
 use eagle_node::acl::password::PasswordHash;
 use eagle_tests::{
@@ -8,6 +8,7 @@ use eagle_tests::{
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
 };
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tempfile::TempDir;
 
 use super::fixture::{LONG_TIMEOUT, TestGroup, words};
@@ -145,6 +146,31 @@ fn a_node_that_is_behind_takes_no_change_for_a_password_that_may_be_old() {
     let hash = PasswordHash::from_password(b"old").to_string();
     let status = run_tool("status --json", port, "-a old").1;
     assert!(status.contains("\"topology\"") && !status.contains(&hash), "{status}");
+}
+
+#[test]
+fn a_replica_without_a_change_of_users_gets_no_later_write() {
+    // It cannot write its state file, and so keeps the old password. Its link has no fault.
+    let mut group = form("--requirepass old --pool none", "AUTH default old");
+    let primary = group.wait_for_replicas(2);
+    let [other, stale] = [1, 2].map(|distance| (primary + distance) % 3);
+    let pid = Pid::from_raw(group.pid(stale) as i32);
+    let limit_files = |current| {
+        prlimit(pid, Resource::Fsize, Rlimit { current, maximum: None }).expect("it is ours");
+    };
+    let mut with_old_password = group.connect(stale);
+    limit_files(Some(1));
+    assert_eq!(group.call(primary, "CONFIG SET requirepass new"), "OK");
+    group.network.login = Some("AUTH default new");
+    thread::scope(|scope| {
+        let write = scope.spawn(|| group.call(primary, "SET later secret"));
+        group.wait_for_reply(other, "GET later", "secret");
+        let replies = ["AUTH old", "GET later"].map(|line| with_old_password.text(line));
+        limit_files(None);
+        assert!(replies[0] == "OK" && replies[1] != "secret", "{replies:?}");
+        assert_eq!(write.join().expect("a reply"), "OK");
+    });
+    assert_eq!(group.call(stale, "GET later"), "secret");
 }
 
 #[test]

@@ -113,6 +113,10 @@ impl TestGroup {
         self.processes[node].as_ref().expect("it runs").signal(signal);
     }
 
+    pub(super) fn pid(&self, node: usize) -> u32 {
+        self.processes[node].as_ref().expect("it runs").pid()
+    }
+
     /// Gives a stopped node an empty directory.
     pub(super) fn lose_disk(&mut self, node: usize) {
         self.dirs[node] = new_dir();
