@@ -28,6 +28,9 @@ pub(crate) struct Cell {
     pub first_round: usize,
     pub last_round: usize,
     has_databases: bool,
+    has_function_scopes: bool,
+    /// It decides which commands are frequent.
+    pub weight_seed: u64,
     /// The timeout of the blocking commands that may wait longest.
     long_timeout: &'static str,
 }
@@ -64,6 +67,8 @@ impl Cell {
             first_round: round,
             last_round: round + rounds,
             has_databases: recipe.has("two-databases"),
+            has_function_scopes: recipe.has("function-scopes"),
+            weight_seed: rng.u64(..),
             long_timeout: if recipe.has("long-blocking") { "0" } else { "1" },
         }
     }
@@ -103,7 +108,10 @@ impl Cell {
                 Some(b'm') => format!("m{}", rng.u8(..6)),
                 Some(b'n') => rng.u8(..10).to_string(),
                 Some(b'u') => rng.u32(..).to_string(),
-                Some(b'f') => library(&self.name, rng.u32(..1000)),
+                Some(b'f') => library(
+                    &self.name,
+                    Some(rng.u32(..1000)).filter(|it| !self.has_function_scopes || it % 2 == 0),
+                ),
                 Some(b'b') => self.long_timeout.to_owned(),
                 // A path in a JSON document.
                 _ => format!("${}", piece.get(..1).unwrap_or_default()),
@@ -137,6 +145,11 @@ impl Cell {
                 // A query by labels must find no other cell.
                 let lines =
                     create(key, len).into_iter().map(|it| it.replace("LABELS a", "LABELS $c"));
+                let expires = recipe.has("expiry")
+                    && !recipe.has("eviction")
+                    && !key.is_empty()
+                    && rng.u8(..3) == 0;
+                let lines = lines.chain(expires.then(|| format!("PEXPIRE {key} 500|2000")));
                 let commands = lines.map(|line| self.command(&line, nth, rng));
                 let (keyless, commands): (Vec<_>, Vec<_>) =
                     commands.partition(|it| it.spec.keys.is_empty());
@@ -164,7 +177,7 @@ impl Cell {
         commands.map(|command| Operation::new(None, RequestForm::Plain, vec![command])).collect()
     }
 
-    /// Removes the keys and fields that have expired. Until then, `HLEN` may count such a field.
+    /// Removes the fields of hashes that have expired. Until then, `HLEN` may count such a field.
     pub(crate) fn expiry(&self) -> Vec<Operation> {
         let reads = self
             .all_keys()
@@ -173,7 +186,7 @@ impl Cell {
         let reads =
             Operation { is_read: false, ..self.operation(RequestForm::Exec, reads.collect()) };
         let dbs = [self.first_db(), Some(1)].into_iter().take(1 + usize::from(self.has_databases));
-        dbs.filter(|_| !reads.commands.is_empty())
+        dbs.filter(|_| self.has("hashes") || self.has("indexes"))
             .map(|db| Operation { db, ..reads.clone() })
             .collect()
     }

@@ -115,9 +115,8 @@ pub(crate) struct CommandMix {
 }
 
 impl CommandMix {
-    /// Takes a random part of the commands that the model has.
-    pub(crate) fn draw(recipe: &Recipe, known: &BTreeSet<String>, rng: &mut Rng) -> Self {
-        let share = rng.choice([0.3, 0.6, 1.0]).expect("a share");
+    /// Takes the commands that the model has.
+    pub(crate) fn new(recipe: &Recipe, known: &BTreeSet<String>) -> Self {
         let is_possible = |spec: &&CommandSpec| {
             let is_query = spec.keys.is_empty();
             known.contains(spec.name)
@@ -127,8 +126,7 @@ impl CommandMix {
         // Lexical ranges have a theme of their own.
         let specs = drawable()
             .filter(|spec| !spec.name.contains("lex") || spec.group != CommandGroup::SortedSet)
-            .filter(is_possible)
-            .filter(|_| rng.f64() < share);
+            .filter(is_possible);
         let forms = [
             ("exec", RequestForm::Exec),
             ("watch", RequestForm::Watched),
@@ -183,7 +181,9 @@ impl CommandMix {
         }
         let is_slow = self.recipe.has("slow-scripts") && rng.u8(..4) == 0;
         let delay = if is_slow { 300_000 } else { 0 };
-        Operation { db, delay, ..Operation::new(Some(cell.id), form, commands) }
+        let omits_keys = self.recipe.has("undeclared-keys") && rng.bool();
+        let declared_keys = if omits_keys { rng.usize(..3) } else { usize::MAX };
+        Operation { db, delay, declared_keys, ..Operation::new(Some(cell.id), form, commands) }
     }
 
     fn command(&self, cell: &Cell, wall_ms: u64, rng: &mut Rng) -> Command {
@@ -201,7 +201,13 @@ impl CommandMix {
             if syntaxes.is_empty() && templates.is_empty() && !cell.all_keys().is_empty() {
                 return cell.key_reads(&cell.key(index, rng)).swap_remove(2);
             }
-            let choice = rng.usize(..syntaxes.len() + templates.len());
+            let count = syntaxes.len() + templates.len();
+            // Most cells prefer a few commands, because races need the same ones again and again.
+            let favorites = [3, 5, 10, 0][cell.weight_seed as usize % 4];
+            let choice = match favorites > 0 && rng.u8(..5) > 0 {
+                true => Rng::with_seed(cell.weight_seed + rng.u64(..favorites)).usize(..count),
+                false => rng.usize(..count),
+            };
             let command = match syntaxes.get(choice) {
                 None => cell.command(templates[choice - syntaxes.len()], index, rng),
                 Some((spec, arguments)) => {
@@ -231,7 +237,10 @@ impl CommandMix {
         let is_missing = |(words, ingredient): &(&str, &str)| {
             !self.recipe.has(ingredient) && words.split(' ').any(|word| command.has_word(word))
         };
+        // Its time is the product of two lengths.
+        let is_slow = lists("lcs", command.spec.name) && self.recipe.has("large-values");
         let is_unfit = NEEDS.iter().any(is_missing)
+            || is_slow
             || is_extension && self.recipe.has("redis")
             || may_expire && self.recipe.has("eviction");
         command.key_indices().iter().all(is_own) && !is_unfit

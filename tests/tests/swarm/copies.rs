@@ -3,15 +3,17 @@
 use std::{fs, process::Command, time::Duration};
 
 use eagle_resp::RespValue;
-use eagle_tests::{clock::TestClock, process::eagledb_path};
+use eagle_tests::{clock::TestClock, cluster::text, process::eagledb_path};
 
 use crate::{
     Checked,
     connection::{Connection, wait_for},
     deployment::Deployment,
+    folders,
     history::OperationRecord,
     node::Node,
-    operation::Operation,
+    operation::{Operation, encode_all, words},
+    operators::{DOCUMENT_TAGS, DOCUMENTS},
     replies::{self, Permit},
     statistics,
 };
@@ -68,9 +70,86 @@ pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &RoundAudits) -> C
     Ok(())
 }
 
+/// On each node, a search must count the same documents as a scan, and all nodes the same.
+pub(crate) fn check_documents(it: &mut Deployment<'_>) -> Checked {
+    if !it.recipe.has("documents") {
+        return Ok(());
+    }
+    let tags = Vec::from_iter((0..DOCUMENT_TAGS).map(|tag| format!("t{tag}")));
+    let searches = tags.iter().map(|tag| format!("FT.SEARCH docs @t:{{{tag}}} LIMIT 0 0"));
+    let reads = (0..DOCUMENTS).map(|nth| format!("HGET doc:{nth} t"));
+    let requests = Vec::from_iter(searches.chain(reads).map(|line| words(&line)));
+    let scan = |node: &Node| {
+        let replies = Connection::open(node.port, 2)
+            .and_then(|mut it| it.exchange(&encode_all(&requests), requests.len()));
+        let mut found = replies.ok_or("a node is down")?;
+        let documents = found.split_off(tags.len());
+        for (tag, found) in tags.iter().zip(found) {
+            let count = documents.iter().filter(|it| text(it) == *tag).count() as i64;
+            // A flush drops the index.
+            if matches!(replies::parts(&found), [RespValue::Integer(it)] if *it != count) {
+                return Err(format!(
+                    "a search differs from a scan: {} instead of {count} on {}",
+                    replies::show(&found),
+                    node.name
+                ));
+            }
+        }
+        Ok(documents)
+    };
+    wait_for(|| {
+        it.supervise()?;
+        let scans: Checked<Vec<_>> = it.hosts.iter().map(|host| scan(&host.node)).collect();
+        let differ = |scans: Vec<_>| scans.windows(2).any(|pair| pair[0] != pair[1]);
+        Ok(scans.and_then(|scans| {
+            if differ(scans) { Err("a replica differs: in documents".into()) } else { Ok(()) }
+        }))
+    })
+}
+
+/// Audits a snapshot of the primary's volume. With a bad byte in it, the start or a read may fail,
+/// but no reply may be wrong.
+pub(crate) fn check_folder(
+    it: &mut Deployment<'_>,
+    spare: &mut Node,
+    audits: &RoundAudits,
+) -> Checked {
+    let primary = it.primary();
+    if !std::mem::take(&mut it.copies_folder) || !it.succeeds(primary, "WAITAOF 1 0 0") {
+        return Ok(());
+    }
+    it.node(primary).signal("STOP");
+    it.sleep(&[20]);
+    spare.wipe();
+    folders::run_shell(
+        &it.node(primary).dir,
+        r#"cp -a . "$0" && find "$0" -name '*.stage' -delete"#,
+        &spare.dir,
+    );
+    it.node(primary).signal("CONT");
+    let is_damaged = it.recipe.has("bad-byte");
+    if is_damaged {
+        folders::damage_pool(it, &spare.dir, 1);
+    }
+    let mut connection = match open_copy(it, spare, audits.wall_ms) {
+        Err(failure) if is_damaged && failure.starts_with("a start has failed: exit status: 1") => {
+            return Ok(());
+        }
+        result => result?,
+    };
+    let mut differences = audits.records.iter().filter_map(|it| difference(&mut connection, it));
+    let difference = differences.find(|it| !(is_damaged && it.contains("IOERR")));
+    spare.kill();
+    statistics::count("audited folders");
+    difference.map_or(Ok(()), |it| Err(format!("a copy of the folder differs: {it}")))
+}
+
 /// Starts a server on the files in the folder of `spare`, at a time of the wall clock.
 fn open_copy(it: &mut Deployment<'_>, spare: &mut Node, wall_ms: u64) -> Checked<Connection> {
-    let own = format!("admin-port 0\nspin-us 0\npin-cores no\nshards {}", it.rng.u8(1..4));
+    let pools = folders::pools_in(&spare.dir).len();
+    let shards = if pools > 0 && it.rng.bool() { pools } else { it.rng.usize(1..4) };
+    let dirs = if spare.dir.join("pools").exists() { "pool-dirs pools" } else { "" };
+    let own = format!("admin-port 0\nspin-us 0\npin-cores no\nshards {shards}\n{dirs}");
     spare.write_config(&[it.shared_config.clone(), vec![own]].concat());
     let clock = TestClock::new();
     clock.set(wall_ms);
@@ -100,13 +179,7 @@ pub(crate) fn audit_snapshot(
     records
 }
 
-/// Restores the backup to the ends of some rounds. `permits` are those of all rounds.
-pub(crate) fn check_backup(
-    it: &mut Deployment<'_>,
-    spare: &mut Node,
-    rounds: &[RoundAudits],
-    permits: &[Permit],
-) -> Checked {
+fn await_backup(it: &mut Deployment<'_>) -> Checked {
     // The backup records a time only together with a write.
     let until_ms = it.clock.now_ms();
     it.wait_until("the backup does not advance", |it| {
@@ -114,7 +187,17 @@ pub(crate) fn check_backup(
         let primary = it.primary();
         let uploaded = it.info(primary, "persistence", "eagle_backup_until_ms");
         it.accepts_writes() && uploaded.and_then(|it| it.parse::<u64>().ok()) >= Some(until_ms)
-    })?;
+    })
+}
+
+/// Restores the backup to the ends of some rounds. `permits` are those of all rounds.
+pub(crate) fn check_backup(
+    it: &mut Deployment<'_>,
+    spare: &mut Node,
+    rounds: &[RoundAudits],
+    permits: &[Permit],
+) -> Checked {
+    await_backup(it)?;
     let earlier = it.rng.usize(..rounds.len());
     for audits in [&rounds[earlier], &rounds[rounds.len() - 1]] {
         spare.wipe();

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    env,
+    env, fs,
     os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
     process::ExitStatus,
@@ -17,8 +17,12 @@ use std::{
 use eagle_pmem::test_hooks::{MARKS, MARKS_VARIABLE, MarkAction, MarkFile, SIZES, SIZES_VARIABLE};
 use eagle_resp::RespValue;
 use eagle_tests::{
-    clock::TestClock, cluster::text, failing_call::CallPlan, http, machine::TestMachine,
-    process::eagledb_path,
+    clock::TestClock,
+    cluster::text,
+    failing_call::CallPlan,
+    http,
+    machine::TestMachine,
+    process::{eagledb_path, previous_release_path},
 };
 use fastrand::Rng;
 
@@ -58,6 +62,8 @@ pub(crate) struct NodeHost {
     pub calls: CallPlan,
     /// The node that a plain replica follows.
     pub follows: Option<usize>,
+    /// Whether its next start is one of the previous release.
+    pub is_old: bool,
 }
 
 pub(crate) struct Deployment<'a> {
@@ -81,6 +87,10 @@ pub(crate) struct Deployment<'a> {
     /// The times before and after a snapshot that is yet to be audited.
     pub snapshot: Option<(u64, u64)>,
     pub has_short_timeout: bool,
+    /// Whether a copy of the data folder is to be audited after this round.
+    pub copies_folder: bool,
+    /// Directives that an operator has added to all nodes for good.
+    pub added_config: Vec<String>,
 }
 
 impl<'a> Deployment<'a> {
@@ -105,17 +115,29 @@ impl<'a> Deployment<'a> {
                 machine: TestMachine::new(node.file("machine"), can_lose_power),
                 marks: MarkFile::create(&node.file("marks")).expect("a writable folder"),
                 calls: CallPlan::new(None),
+                is_old: recipe.has("previous-release"),
                 follows: (recipe.shape() == REPLICAS && nth > 0).then(|| rng.usize(..nth)),
                 node,
             }
         });
         let (mut hosts, mut links) = (Vec::from_iter(hosts), Links::default());
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
-        for (from, to) in pairs.filter(|(from, to)| from != to && recipe.has("cut-link")) {
-            for target in [hosts[to].node.port, hosts[to].node.port + BUS_OFFSET] {
-                let proxy = links.add_proxy((from, to), target);
+        for (from, to) in
+            pairs.filter(|(from, to)| from != to && recipe.has_any("cut-link lasting-cut"))
+        {
+            let node = &hosts[to].node;
+            let ports =
+                [(node.port, false), (node.tls_port(), false), (node.port + BUS_OFFSET, true)];
+            for (target, is_bus) in ports {
+                let proxy = links.add_proxy((from, to, is_bus), target);
                 hosts[from].machine.redirected_ports.push((target, proxy));
             }
+        }
+        if recipe.has("tls") {
+            let own = rcgen::generate_simple_self_signed(["localhost".to_owned()])
+                .expect("a certificate");
+            fs::write(top.join("node.pem"), own.cert.pem() + &own.signing_key.serialize_pem())
+                .expect("a writable folder");
         }
         Self {
             recipe,
@@ -132,6 +154,8 @@ impl<'a> Deployment<'a> {
             bursts: None,
             snapshot: None,
             has_short_timeout: false,
+            copies_folder: false,
+            added_config: Vec::new(),
         }
     }
 
@@ -198,6 +222,9 @@ impl<'a> Deployment<'a> {
         let primary = self.hosts[index].follows.map(|primary| self.node(primary).port);
         let password =
             if recipe.has("password") { format!(">{PASSWORD}") } else { "nopass".into() };
+        let tls_files = ["cert", "key", "ca-cert"]
+            .map(|kind| format!("tls-{kind}-file \"{}/node.pem\"", self.top.display()))
+            .join("\n");
         let rows = [
             (
                 true,
@@ -216,6 +243,16 @@ impl<'a> Deployment<'a> {
             (recipe.has("primary-port"), format!("primary-port {}", node.primary_port())),
             (recipe.has("password"), format!("requirepass {PASSWORD}\nmasterauth {PASSWORD}")),
             (recipe.has("backup"), format!("backup-url \"{}\"", self.backup_url())),
+            (
+                recipe.has("tls"),
+                format!(
+                    "tls-port {}\ncluster-port {}\ntls-cluster yes\ntls-replication yes\n{tls_files}",
+                    node.tls_port(),
+                    node.port + BUS_OFFSET
+                ),
+            ),
+            (recipe.has("pool-dirs"), "pool-dirs pools".into()),
+            (recipe.has("other-dir"), "enable-protected-configs yes".into()),
             (recipe.has("pmem"), "pool dax-emulated".into()),
             (!recipe.has("pmem"), "pool file".into()),
             (recipe.has("tiering"), "tiering yes\nmaxmemory 64mb".into()),
@@ -233,7 +270,11 @@ impl<'a> Deployment<'a> {
         ];
         let lines = rows.into_iter().filter_map(|(applies, lines)| applies.then_some(lines));
         let extra = env::var("EAGLE_SWARM_CONFIG").unwrap_or_default().replace(';', "\n");
-        lines.chain(self.overrides.clone()).chain([extra]).collect()
+        lines
+            .chain(self.added_config.clone())
+            .chain(self.overrides.clone())
+            .chain([extra])
+            .collect()
     }
 
     pub(crate) fn backup_url(&self) -> String {
@@ -269,7 +310,8 @@ impl<'a> Deployment<'a> {
                 sizes += &format!("{}={} ", size.name, value.min(size.default));
             }
         }
-        self.trace(format!("n{index}: starts with {sizes}"));
+        let release = if self.hosts[index].is_old { " the previous release" } else { "" };
+        self.trace(format!("n{index}: starts{release} with {sizes}"));
         let host = &mut self.hosts[index];
         let mut variables =
             [host.machine.variables(), host.calls.variables(&host.node.dir)].concat();
@@ -277,7 +319,15 @@ impl<'a> Deployment<'a> {
         variables.push(("LD_PRELOAD", libraries.join(" ")));
         variables.push((SIZES_VARIABLE, sizes));
         variables.push((MARKS_VARIABLE, host.node.file("marks").display().to_string()));
-        host.node.start(&eagledb_path(), &self.clock, &variables);
+        let dir = &host.node.dir;
+        let folder = if self.recipe.has("pool-dirs") { dir.join("pools") } else { dir.clone() };
+        fs::create_dir_all(folder).expect("a writable folder");
+        if self.recipe.has("previous-release") && !dir.join("eagle.features").exists() {
+            fs::write(dir.join("eagle.features"), "3\n").expect("a writable folder");
+            host.machine.sync(dir);
+        }
+        let program = if host.is_old { previous_release_path() } else { eagledb_path() };
+        host.node.start(&program, &self.clock, &variables);
         statistics::count("starts");
     }
 
@@ -321,15 +371,15 @@ impl<'a> Deployment<'a> {
         if is_orderly && self.round.permits.contains(&Permit::Exit) {
             return Ok(());
         }
-        self.check_logs()?;
+        self.check_logs("a crash", "panicked")?;
         Err(format!("an exit without a cause: {status}\n{}", self.node(index).log_tail()))
     }
 
-    /// Fails if a process has crashed.
-    pub(crate) fn check_logs(&self) -> Checked {
+    /// Fails if a log has this text.
+    pub(crate) fn check_logs(&self, failure: &str, text: &str) -> Checked {
         for log in self.hosts.iter().map(|host| host.node.log()) {
-            if let Some(at) = log.find("panicked") {
-                return Err(format!("a crash: {:.600}", &log[at..]));
+            if let Some(at) = log.find(text) {
+                return Err(format!("{failure}: {:.600}", &log[at..]));
             }
         }
         Ok(())

@@ -2,15 +2,17 @@
 //! `deploy/manual/failures.md`: no fault may lose an acknowledged write, unless it records a
 //! [`PermittedLoss`].
 
-use std::{fs, os::unix::fs::FileExt as _, time::Duration};
+use std::{fs, time::Duration};
 
 use eagle_pmem::test_hooks::{MARKS, MarkAction};
 use eagle_resp::RespValue;
-use eagle_tests::{failing_call::CallFault, machine::files_below};
+use eagle_tests::failing_call::CallFault;
 
 use crate::{
     Checked,
+    connection::Connection,
     deployment::{Deployment, NODE_TIMEOUT_MS},
+    folders,
     history::PermittedLoss,
     operation::now,
     operators,
@@ -69,6 +71,10 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     event("failing-call", ALL, EventOverlap::Any, FAILING_DISK, |it| arm_call(it, false)),
     event("pause", ALL, EventOverlap::Any, &[Outage], pause),
     event("cut-link", ALL & !SINGLE, EventOverlap::Any, &[Outage], cut_link),
+    event("lasting-cut", WITH_FAILOVER, EventOverlap::Any, &[Outage], |it| {
+        cut_off(it);
+        Ok(())
+    }),
     event("node-loss", WITH_FAILOVER, EventOverlap::First, &[Outage], lose_node),
     event("disk-loss", REPLICAS | WITH_FAILOVER, EventOverlap::First, &[Outage], lose_disk),
     // Its worlds have `sync always`.
@@ -99,6 +105,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     }),
     event("full-disk", ALL, EventOverlap::Any, FAILING_DISK, |it| {
         storage_fault(it, "ENOSPC-GROWTH", &[0])?;
+        fill_pools(it);
         operators::write_ballast(it)
     }),
     event("bad-sector", GROUP, EventOverlap::First, FAILING_DISK, damage_sector),
@@ -120,6 +127,13 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     }),
     event("client-kill", ALL, EventOverlap::Any, &[Disconnect], |it| {
         during_burst(it, &["CLIENT KILL USER app"])
+    }),
+    event("client-eviction", ALL, EventOverlap::Any, &[Disconnect], |it| {
+        set_for_round(it, "maxmemory-clients", "64kb", "0");
+        it.await_burst();
+        let victim = it.victim();
+        it.ask(victim, &format!("ECHO {}", "e".repeat(1 << 20)));
+        Ok(())
     }),
     event("script-kill", UNSHARDED, EventOverlap::Any, &[Busy], |it| {
         during_burst(it, &["SCRIPT KILL", "FUNCTION KILL", "SCRIPT KILL", "FUNCTION KILL"])
@@ -225,18 +239,26 @@ fn pause(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-/// Cuts a node off from one other or all, in one direction or both, until the round ends.
-fn cut_link(it: &mut Deployment<'_>) -> Checked {
+/// Cuts a node off until the round ends: from one other or all, in one direction or both, and on
+/// one port or all. Returns that node.
+pub(crate) fn cut_off(it: &mut Deployment<'_>) -> usize {
     let (victim, only, directions) = (it.victim(), it.rng.usize(..8), it.rng.u8(..4));
+    let ports = [&[true][..], &[false], &[true, false], &[true, false]][it.rng.usize(..4)];
     let others =
         it.all().filter(|other| *other != victim && (only >= it.hosts.len() || *other == only));
     let pairs = others.flat_map(|other| [(victim, other), (other, victim)]);
-    let pairs = Vec::from_iter(
-        pairs.filter(|pair| directions > 1 || (pair.0 == victim) == (directions == 0)),
+    let pairs = pairs.filter(|pair| directions > 1 || (pair.0 == victim) == (directions == 0));
+    let links = Vec::from_iter(
+        pairs.flat_map(|(from, to)| ports.iter().map(move |is_bus| (from, to, *is_bus))),
     );
     it.await_burst();
-    it.trace(format!("cut {pairs:?}"));
-    it.links.cut(pairs);
+    it.trace(format!("cut {links:?}"));
+    it.links.cut(links);
+    victim
+}
+
+fn cut_link(it: &mut Deployment<'_>) -> Checked {
+    let victim = cut_off(it);
     outlast(it);
     if it.rng.bool() {
         // The primary may die with writes that no replica has.
@@ -287,17 +309,23 @@ fn lose_power(it: &mut Deployment<'_>, nodes: &[usize]) -> Checked<u64> {
     Ok(at)
 }
 
-/// All writes before a `WAITAOF` are kept.
+/// All writes before a `WAITAOF` or a `SAVE` are kept.
 fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
     it.await_burst();
     let kept_before = now();
     let primaries = Vec::from_iter(it.all().filter(|index| it.is_primary(*index)));
-    let is_synced = |reply: RespValue| replies::parts(&reply)[0] == RespValue::Integer(1);
+    let line = if it.recipe.has("save-before-power-loss") { "SAVE" } else { "WAITAOF 1 0 0" };
+    let is_synced = |reply: RespValue| {
+        matches!(replies::parts(&reply)[0], RespValue::Integer(1) | RespValue::Simple(_))
+    };
     let expected = if it.recipe.is_cluster() { 6 - it.hosts.len() } else { 1 };
     if primaries.len() == expected
-        && primaries.iter().all(|index| it.ask(*index, "WAITAOF 1 0 0").is_some_and(is_synced))
+        && primaries.iter().all(|index| it.ask(*index, line).is_some_and(is_synced))
     {
-        it.sleep(&[0, 5, 20]);
+        for _ in 0..it.rng.u8(..4) {
+            it.await_burst();
+            it.sleep(&[0, 5, 20]);
+        }
         let at = lose_power(it, &Vec::from_iter(it.all()))?;
         it.round.losses.push(PermittedLoss { kept_before, lost_after: at, at });
     }
@@ -314,6 +342,22 @@ fn storage_fault(it: &mut Deployment<'_>, fault: &str, times_ms: &[u64]) -> Chec
         it.sleep(times_ms);
     }
     Ok(())
+}
+
+/// Writes until that is refused, or 30 MB. The values expire after the round.
+fn fill_pools(it: &mut Deployment<'_>) {
+    let (primary, value, mut refusals) = (it.primary(), "f".repeat(100_000), 0);
+    let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return };
+    connection.set_timeout(Duration::from_secs(2));
+    for nth in 0..300 {
+        let Some(reply) = connection.call(&format!("SET filler{nth} {value} PX 100")) else {
+            return;
+        };
+        refusals += usize::from(replies::refusal(&reply).is_some_and(|it| it != Permit::Redirect));
+        if refusals > 20 {
+            return;
+        }
+    }
 }
 
 fn fail_disk_visibly(it: &mut Deployment<'_>) -> Checked {
@@ -335,15 +379,8 @@ fn damage_sector(it: &mut Deployment<'_>) -> Checked {
     }
     it.await_redundancy()?;
     if it.rng.bool() { it.kill(victim) } else { it.stop(victim) }?;
-    let mut pools = files_below(&it.node(victim).dir);
-    pools.retain(|path| path.extension().is_some_and(|it| it == "pool"));
-    let path = it.rng.choice(pools).expect("a pool");
-    let bytes = fs::read(&path).expect("a pool");
-    let used = bytes.chunks(512).enumerate().filter(|(_, sector)| **sector != [0; 512]);
-    let offset = it.rng.choice(Vec::from_iter(used)).expect("a header").0 * 512;
-    it.trace(format!("{} is damaged at {offset}", path.display()));
-    let file = fs::File::options().write(true).open(path).expect("a pool");
-    file.write_all_at(&[it.rng.u8(..2) * 0x55; 512], offset as u64).expect("a writable file");
+    let dir = it.node(victim).dir.clone();
+    folders::damage_pool(it, &dir, 512);
     it.start(victim);
     Ok(())
 }

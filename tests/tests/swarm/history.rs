@@ -85,6 +85,10 @@ pub(crate) struct Round {
 }
 
 impl Round {
+    pub(crate) fn may_disconnect(&self) -> bool {
+        self.permits.contains(&Permit::Outage) || self.permits.contains(&Permit::Disconnect)
+    }
+
     /// Removes the commands that were refused, which must have changed nothing.
     ///
     /// Fails if the round does not permit a refusal, or if it splits a transaction.

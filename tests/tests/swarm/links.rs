@@ -10,10 +10,13 @@ use std::{
 
 use crate::connection::loopback;
 
+/// A sender, a receiver, and whether it is the cluster bus between them.
+pub(crate) type Link = (usize, usize, bool);
+
 #[derive(Default)]
 struct LinkState {
-    /// The pairs of nodes whose bytes are held back, each with the sender first.
-    cut: BTreeSet<(usize, usize)>,
+    /// The links whose bytes are held back.
+    cut: BTreeSet<Link>,
     is_closed: bool,
 }
 
@@ -27,7 +30,7 @@ pub(crate) struct Links {
 
 impl Links {
     /// Opens a port for the connections of one node to a port of another, and returns it.
-    pub(crate) fn add_proxy(&mut self, (from, to): (usize, usize), target: u16) -> u16 {
+    pub(crate) fn add_proxy(&mut self, (from, to, is_bus): Link, target: u16) -> u16 {
         let listener = TcpListener::bind(loopback(0)).expect("a free port");
         let (port, state) = (listener.local_addr().expect("an address").port(), self.state.clone());
         self.ports.push(port);
@@ -36,29 +39,28 @@ impl Links {
             for near in listener.incoming().take_while(|_| is_open()).flatten() {
                 let Ok(far) = TcpStream::connect(loopback(target)) else { continue };
                 let (near, far) = (Arc::new(near), Arc::new(far));
-                for (source, sink, pair) in [(&near, &far, (from, to)), (&far, &near, (to, from))] {
+                for (source, sink, from, to) in [(&near, &far, from, to), (&far, &near, to, from)] {
                     let (source, sink, state) = (source.clone(), sink.clone(), state.clone());
-                    thread::spawn(move || forward(&source, &sink, pair, &state));
+                    thread::spawn(move || forward(&source, &sink, (from, to, is_bus), &state));
                 }
             }
         });
         port
     }
 
-    /// Holds back the bytes from the first node of each pair to the second, and releases all
-    /// others.
-    pub(crate) fn cut(&self, pairs: impl IntoIterator<Item = (usize, usize)>) {
-        self.state.0.lock().expect("no proxy has panicked").cut = pairs.into_iter().collect();
+    /// Holds back the bytes of these links, and releases all others.
+    pub(crate) fn cut(&self, links: impl IntoIterator<Item = Link>) {
+        self.state.0.lock().expect("no proxy has panicked").cut = links.into_iter().collect();
         self.state.1.notify_all();
     }
 }
 
-fn forward(mut source: &TcpStream, mut sink: &TcpStream, pair: (usize, usize), state: &Shared) {
+fn forward(mut source: &TcpStream, mut sink: &TcpStream, link: Link, state: &Shared) {
     let (mut buffer, _) = (vec![0; 64 << 10], sink.set_nodelay(true));
     loop {
         let len = source.read(&mut buffer).unwrap_or(0);
         let guard = state.0.lock().expect("no proxy has panicked");
-        drop(state.1.wait_while(guard, |state| state.cut.contains(&pair)));
+        drop(state.1.wait_while(guard, |state| state.cut.contains(&link)));
         if len == 0 {
             let _ = sink.shutdown(Shutdown::Write);
             return;

@@ -9,7 +9,7 @@
 //! | `commands`, `operation` | draws operations, and turns them into requests |
 //! | `directives` | draws configurations |
 //! | `deployment`, `node`, `links` | runs the servers |
-//! | `faults`, `operators` | the events of a round, and what each permits |
+//! | `faults`, `operators`, `folders` | the events of a round, and what each permits |
 //! | `workload`, `client`, `connection` | the clients |
 //! | `world` | runs the rounds |
 //! | `history`, `replies` | what the clients have seen, and what of it is compared |
@@ -25,6 +25,7 @@ mod copies;
 mod deployment;
 mod directives;
 mod faults;
+mod folders;
 mod history;
 mod links;
 mod model;

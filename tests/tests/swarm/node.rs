@@ -14,8 +14,8 @@ use crate::{
     connection::{Connection, loopback, wait_for},
 };
 
-/// A node has its client port, and then its admin port and its `primary-port`.
-pub(crate) const PORTS_PER_NODE: u16 = 3;
+/// A node has its client port, and then its admin port, `primary-port` and `tls-port`.
+pub(crate) const PORTS_PER_NODE: u16 = 4;
 
 pub(crate) struct Node {
     pub name: String,
@@ -36,6 +36,10 @@ impl Node {
 
     pub(crate) fn primary_port(&self) -> u16 {
         self.port + 2
+    }
+
+    pub(crate) fn tls_port(&self) -> u16 {
+        self.port + 3
     }
 
     /// One of its files outside the data folder.

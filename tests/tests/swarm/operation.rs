@@ -38,12 +38,14 @@ const INTERPRETER: &str = "local r, at = {}, 2 while args[at] do \
     r[#r + 1] = redis.pcall(unpack(args, at + 1, at + args[at])) at = at + args[at] + 1 \
     if refused(r[#r]) then return r end for i = 1, args[1] do end end";
 
-/// The source of a cell's library. Its function adds its version to the replies.
-pub(crate) fn library(name: &str, version: u32) -> String {
-    format!(
-        "#!lua name={name}\n{IS_REFUSAL} redis.register_function('{name}', function(keys, args) \
-         {INTERPRETER} r[#r + 1] = {version} return r end)"
-    )
+/// The source of a cell's library. Its function adds its version to the replies. Without a
+/// version, it only reads its first key, and so needs fewer locks.
+pub(crate) fn library(name: &str, version: Option<u32>) -> String {
+    let body = match version {
+        Some(version) => format!("{IS_REFUSAL} {INTERPRETER} r[#r + 1] = {version} return r"),
+        None => "redis.pcall('TYPE', keys[1]) return 0".into(),
+    };
+    format!("#!lua name={name}\nredis.register_function('{name}', function(keys, args) {body} end)")
 }
 
 #[derive(Clone, Debug)]
@@ -103,6 +105,8 @@ pub(crate) struct Operation {
     pub commands: Vec<Command>,
     /// The iterations of a script's loop between its commands.
     pub delay: u32,
+    /// How many of its keys a script declares at most.
+    pub declared_keys: usize,
     pub is_read: bool,
     /// Together with the reads just before it, it reads all state of its cell.
     pub ends_audit: bool,
@@ -111,7 +115,8 @@ pub(crate) struct Operation {
 impl Operation {
     pub(crate) fn new(cell: Option<usize>, form: RequestForm, commands: Vec<Command>) -> Self {
         let is_read = commands.iter().all(|it| it.spec.flags.contains(CommandFlags::READONLY));
-        Self { cell, db: None, form, commands, delay: 0, is_read, ends_audit: false }
+        let declared_keys = usize::MAX;
+        Self { cell, db: None, form, commands, delay: 0, declared_keys, is_read, ends_audit: false }
     }
 
     pub(crate) fn may_block(&self) -> bool {
@@ -126,6 +131,23 @@ impl Operation {
             form: if is_exec { RequestForm::Exec } else { self.form.clone() },
             delay: 0,
             ..self.clone()
+        }
+    }
+
+    /// Only its writes, without Lua, if its result shows that all commands have succeeded.
+    pub(crate) fn for_replay(&self, result: Option<&RespValue>) -> Self {
+        let mut commands = self.commands.clone();
+        commands.retain(|it| !it.spec.flags.contains(CommandFlags::READONLY));
+        let is_error = |reply: &RespValue| matches!(reply, RespValue::Error(_));
+        match result {
+            Some(RespValue::Array(replies))
+                if self.form != RequestForm::Plain
+                    && !commands.is_empty()
+                    && !replies.iter().any(is_error) =>
+            {
+                Self { form: RequestForm::Exec, commands, ..self.clone() }
+            }
+            _ => self.for_model(),
         }
     }
 
@@ -167,7 +189,7 @@ impl Operation {
         let keys = self.commands.iter().flat_map(|command| {
             command.key_indices().into_iter().map(|index| command.args[index].clone())
         });
-        keys.collect()
+        keys.take(self.declared_keys).collect()
     }
 
     fn script(&self) -> Words {

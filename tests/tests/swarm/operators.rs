@@ -1,9 +1,9 @@
 //! What operators do, as the manual describes it.
 
-use std::{fs, process::Command};
+use std::fs;
 
 use eagle_resp::RespValue;
-use eagle_tests::{cluster::text, machine::files_below};
+use eagle_tests::cluster::text;
 
 use crate::{
     Checked,
@@ -11,15 +11,18 @@ use crate::{
     commands::CommandMix,
     connection::{Connection, PASSWORD},
     deployment::Deployment,
-    faults::{EventOverlap, RoundEvent, during_burst, event},
-    history::PermittedLoss,
-    operation::{now, words},
-    recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, SINGLE, UNSHARDED, WITH_FAILOVER},
+    faults::{self, EventOverlap, RoundEvent, during_burst, event},
+    operation::{encode_all, now, words},
+    recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, UNSHARDED, WITH_FAILOVER},
     replies::{
         self,
         Permit::{Outage, StaleRead},
     },
 };
+
+/// The number of documents, and of their tags.
+pub(crate) const DOCUMENTS: usize = 2400;
+pub(crate) const DOCUMENT_TAGS: u8 = 4;
 
 pub(crate) const OPERATORS: &[RoundEvent] = &[
     event("restart", ALL, EventOverlap::Any, &[Outage], |it| restart(it, |_, _| {})),
@@ -49,9 +52,12 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
         it.snapshot = save(it);
         Ok(())
     }),
-    event("restore-snapshot", SINGLE, EventOverlap::Alone, &[Outage], restore_snapshot),
-    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| restart(it, move_folder)),
-    event("deleted-caches", ALL, EventOverlap::Any, &[Outage], |it| restart(it, delete_caches)),
+    event("documents", UNSHARDED, EventOverlap::Any, &[], write_documents),
+    event("previous-release", ALL, EventOverlap::Any, &[Outage], |it| {
+        restart(it, |it, index| it.hosts[index].is_old ^= true)
+    }),
+    event("password-change", GROUP, EventOverlap::Any, &[], change_password),
+    event("secret-change", GROUP | CLUSTERS, EventOverlap::First, &[], change_secret),
     event("failover", WITH_FAILOVER, EventOverlap::Any, &[Outage], fail_over),
     event("role-swap", REPLICAS, EventOverlap::Alone, &[Outage, StaleRead], swap_roles),
     event("slot-migration", CLUSTERS, EventOverlap::Any, &[], migrate_slots),
@@ -59,7 +65,7 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
 ];
 
 /// Stops a node, lets `change` work on its folder, and starts it.
-fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, usize)) -> Checked {
+pub(crate) fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, usize)) -> Checked {
     let victim = it.victim();
     it.await_burst();
     it.stop(victim)?;
@@ -68,26 +74,65 @@ fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, usize)) -> C
     Ok(())
 }
 
-/// Copies the folder as to another disk, with or without its times.
-fn move_folder(it: &mut Deployment<'_>, index: usize) {
-    let (dir, old) = (it.node(index).dir.clone(), it.node(index).file("old"));
-    fs::rename(&dir, &old).expect("a writable folder");
-    let option = if it.rng.bool() { "-a" } else { "-r" };
-    assert!(Command::new("cp").arg(option).args([&old, &dir]).status().expect("cp runs").success());
-    fs::remove_dir_all(old).expect("a writable folder");
-    it.hosts[index].machine.sync(&dir);
-}
-
-/// Deletes some of the files without which a start is only slower.
-fn delete_caches(it: &mut Deployment<'_>, index: usize) {
-    for path in files_below(&it.node(index).dir) {
-        let name = path.file_name().expect("a name").to_string_lossy();
-        let is_cache = name.starts_with("shard")
-            && (name.ends_with(".checkpoint") || name.ends_with(".search"));
-        if (is_cache || name == "eagle.scrub") && it.rng.bool() {
-            fs::remove_file(&path).expect("a writable folder");
+/// Once a new password is acknowledged, the old one neither writes nor reads a later write.
+fn change_password(it: &mut Deployment<'_>) -> Checked {
+    let [old, new] = [(); 2].map(|()| format!("p{}", it.rng.u32(..)));
+    for password in [&old, &new] {
+        let victim = it.victim();
+        if !it.succeeds(victim, &format!("ACL SETUSER guest reset on >{password} ~guest +@all")) {
+            return Ok(());
+        }
+        if *password == old && it.recipe.has("lasting-cut") && it.round.permits.contains(&Outage) {
+            faults::cut_off(it);
         }
     }
+    it.all().for_each(|index| drop(it.ask(index, &format!("SET guest {new}"))));
+    for index in it.all() {
+        let Some(mut guest) = Connection::open(it.node(index).port, 2) else { continue };
+        let lines = [&format!("AUTH guest {old}"), "GET guest", "SET guest 1"];
+        let replies = lines.map(|line| guest.call(line).as_ref().map(text).unwrap_or_default());
+        if replies[0] == "OK" && (replies[1] == new || replies[2] == "OK") {
+            return Err(format!("a revoked password works: {replies:?} on n{index}"));
+        }
+    }
+    Ok(())
+}
+
+fn change_secret(it: &mut Deployment<'_>) -> Checked {
+    let line = format!("cluster-secret s{}", it.rng.u32(..));
+    if !it.succeeds(0, &format!("CONFIG SET {line}")) {
+        return Ok(());
+    }
+    it.added_config.push(line.clone());
+    it.all().try_for_each(|index| {
+        it.await_burst();
+        it.insist(index, &format!("CONFIG SET {line}"))
+    })
+}
+
+/// Changes some or most of the documents of an index that is large enough to be saved.
+fn write_documents(it: &mut Deployment<'_>) -> Checked {
+    let (primary, count) = (it.primary(), [30, 2 * DOCUMENTS][it.rng.usize(..2)]);
+    let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
+    let mut requests = vec![words("FT.CREATE docs PREFIX 1 doc: SCHEMA t TAG")];
+    for _ in 0..count {
+        let [key, other] = [(); 2].map(|()| format!("doc:{}", it.rng.usize(..DOCUMENTS)));
+        requests.push(words(&match it.rng.u8(..20) {
+            0 => format!("DEL {key}"),
+            1 => format!("PEXPIRE {key} 500"),
+            2 => format!("RENAME {key} {other}"),
+            tag => format!("HSET {key} t t{}", tag % DOCUMENT_TAGS),
+        }));
+    }
+    it.await_burst();
+    // Writes wait for a disk that has failed.
+    connection.set_timeout(std::time::Duration::from_secs(2));
+    for chunk in requests.chunks(200) {
+        if connection.exchange(&encode_all(chunk), chunk.len()).is_none() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn set_directives(it: &mut Deployment<'_>) -> Checked {
@@ -117,18 +162,23 @@ fn rewrite_config(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-/// Commands that random arguments would not make succeed. They use no cell.
+/// Commands that random arguments would not make succeed. They use no cell. `$last` is the number
+/// at the end of the last reply.
 const INSPECTIONS: &str = "\
     FT.CREATE i PREFIX 1 {b}i SCHEMA t TAG w TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 \
-    DISTANCE_METRIC L2; HSET {b}i1 t a; HSET {b}i2 t b; FT.AGGREGATE i * LOAD 1 t; FT.INFO i; \
+    DISTANCE_METRIC L2; HSET {b}i1 t a; HSET {b}i2 t b; HSET {b}i3 t b; FT.INFO i; \
+    FT.AGGREGATE i * LOAD 1 t WITHCURSOR COUNT 1; FT.CURSOR READ i $last; FT.CURSOR DEL i $last; \
     FT.PROFILE i SEARCH QUERY *; FT.EXPLAIN i a; FT.EXPLAINCLI i a; FT.ALIASLIST i; FT.TAGVALS i \
-    t; FT.SPELLCHECK i a; FT.SYNUPDATE i a b; FT.SYNDUMP i; FT.CONFIG SET MAXEXPANSIONS 200; \
+    t; FT.SPELLCHECK i a; FT.SYNUPDATE i a b; FT.SYNDUMP i; FT.CONFIG SET TIMEOUT 0; \
     FT.HYBRID i SEARCH a VSIM @v $v PARAMS 2 v aaaa; TS.MGET FILTER a=b; TS.QUERYINDEX a=b; \
     TS.MRANGE - + FILTER a=b; TS.MREVRANGE - + FILTER a=b; ACL DRYRUN app PING; AUTH default \
     swarm-password; CLIENT TRACKING ON OPTIN; CLIENT CACHING YES; MULTI; DISCARD; COMMAND GETKEYS \
     GET a; COMMAND GETKEYSANDFLAGS GET a; CONFIG RESETSTAT; SCRIPT LOAD return(1); EVALSHA $sha 0; \
-    EVALSHA_RO $sha 0; SCRIPT SHOW $sha; SCRIPT FLUSH; HOTKEYS START METRICS 1 CPU; UPGRADE \
-    FINALIZE";
+    EVALSHA_RO $sha 0; SCRIPT SHOW $sha; SCRIPT FLUSH; HOTKEYS START METRICS 1 CPU; \
+    FUNCTION LOAD REPLACE #!lua\tname=i\nredis.register_function{function_name='i',\
+    callback=function()end,flags={'no-writes'}}; FCALL_RO i 0; \
+    CONFIG SET latency-monitor-threshold 1; DEBUG SLEEP 0.002; LATENCY GRAPH command; \
+    UPGRADE FINALIZE";
 
 /// Sends commands that concern no cell. They must get a reply, and disturb nobody.
 fn inspect(it: &mut Deployment<'_>) -> Checked {
@@ -142,15 +192,21 @@ fn inspect(it: &mut Deployment<'_>) -> Checked {
             it.await_burst();
         }
         let mut connection = Connection::open(it.node(victim).port, it.recipe.protocol());
-        for args in requests {
+        let mut last = Vec::new();
+        for mut args in requests {
+            args.iter_mut().filter(|arg| *arg == b"$last").for_each(|arg| arg.clone_from(&last));
             let shown = Vec::from_iter(args.iter().map(|arg| replies::show_bytes(arg))).join(" ");
             it.trace(format!("n{victim}: {shown}"));
             match connection.as_mut().and_then(|it| it.call_words(args)) {
-                None if !it.round.permits.contains(&Outage) => {
+                None if !it.round.may_disconnect() => {
                     return Err(format!("no reply: {shown}"));
                 }
                 // The replica of a group closes the connection after a write.
-                Some(reply) if replies::refusal(&reply) != Some(Outage) => {}
+                Some(reply) if replies::refusal(&reply) != Some(Outage) => {
+                    if let Some(RespValue::Integer(number)) = replies::parts(&reply).last() {
+                        last = number.to_string().into();
+                    }
+                }
                 _ => break,
             }
         }
@@ -183,7 +239,7 @@ pub(crate) fn write_ballast(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Copies a new snapshot of the primary. Returns the times between which it was taken.
-fn save(it: &mut Deployment<'_>) -> Option<(u64, u64)> {
+pub(crate) fn save(it: &mut Deployment<'_>) -> Option<(u64, u64)> {
     let primary = it.primary();
     let mut connection = Connection::open(it.node(primary).port, 2)?;
     // A group closes this connection if the role changes.
@@ -193,21 +249,9 @@ fn save(it: &mut Deployment<'_>) -> Option<(u64, u64)> {
     it.await_burst();
     let sent = now();
     let is_saved = is_primary(&mut connection) && text(&connection.call("SAVE")?) == "OK";
-    let copy = || fs::copy(it.node(primary).dir.join("dump.rdb"), it.top.join("dump.rdb")).is_ok();
+    let dir = text(replies::parts(&connection.call("CONFIG GET dir")?).last()?);
+    let copy = || fs::copy(dir + "/dump.rdb", it.top.join("dump.rdb")).is_ok();
     (is_saved && copy() && is_primary(&mut connection)).then(|| (sent, now()))
-}
-
-/// The server goes back to a snapshot, in an empty folder.
-fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
-    let Some((kept_before, lost_after)) = save(it) else { return Ok(()) };
-    it.await_burst();
-    it.stop(0)?;
-    it.node(0).wipe();
-    fs::copy(it.top.join("dump.rdb"), it.node(0).dir.join("dump.rdb")).expect("a writable folder");
-    it.hosts[0].machine.sync(&it.hosts[0].node.dir);
-    it.round.losses.push(PermittedLoss { kept_before, lost_after, at: now() });
-    it.start(0);
-    Ok(())
 }
 
 fn fail_over(it: &mut Deployment<'_>) -> Checked {

@@ -7,7 +7,14 @@ use std::{collections::BTreeSet, fmt};
 
 use fastrand::Rng;
 
-use crate::{directives, faults::FAULTS, operators::OPERATORS, replies::lists, themes::THEMES};
+use crate::{
+    directives,
+    faults::{FAULTS, RoundEvent},
+    folders::FOLDER_EVENTS,
+    operators::OPERATORS,
+    replies::lists,
+    themes::THEMES,
+};
 
 /// A set of shapes.
 pub(crate) type Shapes = u8;
@@ -49,6 +56,8 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("flushes", UNSHARDED, 20),
     ("concurrent-queries", UNSHARDED, 50),
     ("expiry", ALL, 60),
+    ("undeclared-keys", UNSHARDED, 25),
+    ("function-scopes", UNSHARDED, 50),
     ("definitions-in-transactions", UNSHARDED, 50),
     ("message-order", UNSHARDED, 50),
     ("idempotent-adds", ALL, 50),
@@ -70,6 +79,14 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("small-sizes", ALL, 70),
     ("password", ALL, 20),
     ("tiering", ALL, 25),
+    ("cold", ALL, 20),
+    ("lazy-expiry", ALL, 50),
+    ("pool-dirs", ALL, 20),
+    ("tls", GROUP, 25),
+    ("save-before-power-loss", ALL, 50),
+    ("restore-if-empty", SINGLE | GROUP, 15),
+    ("bad-byte", SINGLE | REPLICAS, 60),
+    ("missing-volume", ALL, 50),
     ("pmem", ALL, 15),
     ("sync-always", ALL, 10),
     ("busy-scripts", ALL, 15),
@@ -78,7 +95,7 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("trust-in-ready", GROUP | CLUSTERS, 50),
     ("forced-failover", WITH_FAILOVER, 70),
     // The model.
-    ("redis", ALL, 15),
+    ("redis", ALL, 20),
 ];
 
 /// Faults of the server that are not fixed yet, by the ingredients that show them. A world that has
@@ -92,6 +109,10 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
         "others use and change libraries and indexes within an EXEC",
     ),
     ("shards message-order", "subscribers differ, and get a script's messages apart"),
+    ("shards function-scopes", "a replaced function runs with the locks of the old one"),
+    ("save-before-power-loss", "a snapshot can have writes that the pools lack"),
+    ("bad-byte", "damage in the last synced records counts as an unfinished write"),
+    ("missing-volume", "a server whose pools are all missing starts empty"),
     ("functions unsynced-power-loss", "libraries are saved apart from the data"),
     ("indexes unsynced-power-loss", "so are the definitions of indexes"),
     ("group changing-shards", "pools count as a copy after an interrupted resharding"),
@@ -110,6 +131,8 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
 const CONFLICTS: &[(&str, &str)] = &[
     ("pmem tiering", "tiering needs a file"),
     ("pmem cold-records", "so do cold records"),
+    ("pmem cold", "the same"),
+    ("pmem folder-copy", "the copy is opened as a file"),
     ("pmem lasting-disk-error", "and a sync that fails"),
     ("pmem power-loss", "the emulation of a power loss cannot see stores to a mapping"),
     ("pmem host-power-loss", "the same"),
@@ -118,7 +141,28 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("cluster together", "a cluster refuses it"),
     ("replicated-cluster together", "the same"),
     ("backup restore-snapshot", "the restored server is foreign to the backup"),
+    ("backup restore-folder", "the same"),
+    ("restore-if-empty users", "a backup has no users"),
+    ("tls primary-port", "its clients would need TLS"),
+    ("undeclared-keys script-undeclared-keys", "it refuses them"),
+    ("undeclared-keys script-keys-share-tag", "it refuses some, depending on their shards"),
+    ("previous-release subscribers", "0.4.0 can crash on a script then"),
+    ("previous-release inspection", "it finalizes the upgrade"),
+    ("previous-release secret-change", "that needs a finalized upgrade"),
+    (
+        "previous-release password-change",
+        "a replica of 0.4.0 shows later writes to an old password",
+    ),
     ("eviction indexes", "an index has expiring fields, and takes memory"),
+];
+
+/// The first ingredient of each row does little without the others, which it brings along.
+const COMPANIONS: [&str; 5] = [
+    "script-kill busy-scripts slow-scripts opaque-scripts",
+    "busy-scripts slow-scripts",
+    "restore-if-empty backup",
+    "password-change lasting-cut",
+    "documents compaction",
 ];
 
 #[derive(Clone, Debug)]
@@ -127,9 +171,13 @@ pub(crate) struct Recipe {
     pub ingredients: BTreeSet<&'static str>,
 }
 
+pub(crate) fn all_events() -> impl Iterator<Item = &'static RoundEvent> {
+    FAULTS.iter().chain(OPERATORS).chain(FOLDER_EVENTS)
+}
+
 /// The names of all ingredients.
 pub(crate) fn all_ingredients() -> BTreeSet<&'static str> {
-    let events = FAULTS.iter().chain(OPERATORS).map(|event| event.name);
+    let events = all_events().map(|event| event.name);
     let others = SHAPES.iter().map(|row| row.0).chain(FEATURES.iter().map(|row| row.0));
     events
         .chain(others)
@@ -153,11 +201,16 @@ impl Recipe {
         // The types of Redis itself are drawn twice as often.
         let themes =
             themes.flat_map(|theme| vec![theme.name; if theme.is_module() { 1 } else { 2 }]);
-        recipe.add_some(themes.collect(), 1..=3, &mut rng);
+        recipe.add_some(themes.collect(), 1..=6, &mut rng);
         recipe.add_some(directives::drawable().collect(), 0..=30, &mut rng);
-        for (events, count) in [(FAULTS, 0..=4), (OPERATORS, 1..=4)] {
+        for (events, count) in [(FAULTS, 0..=5), (OPERATORS, 1..=5), (FOLDER_EVENTS, 0..=2)] {
             let events = events.iter().filter(|event| event.shapes & shape != 0);
             recipe.add_some(events.map(|event| event.name).collect(), count, &mut rng);
+        }
+        for row in COMPANIONS {
+            if row.split(' ').take(1).any(|name| recipe.has(name) || lists(changes, name)) {
+                recipe.ingredients.extend(row.split(' '));
+            }
         }
         let all = all_ingredients();
         for change in changes.split_ascii_whitespace() {
@@ -173,8 +226,10 @@ impl Recipe {
         if !with_known_faults {
             recipe.remove_conflicts(KNOWN_FAULTS);
         }
-        if THEMES.iter().any(|theme| theme.is_module() && recipe.has(theme.name)) {
-            recipe.ingredients.remove("redis");
+        for theme in THEMES.iter().filter(|theme| theme.is_module()) {
+            if recipe.has("redis") {
+                recipe.ingredients.remove(theme.name);
+            }
         }
         recipe
     }
@@ -248,6 +303,7 @@ fn each_rule_names_ingredients() {
     // A misspelt name would keep nothing out.
     let all = all_ingredients();
     assert!(FEATURES.iter().all(|row| directives::drawable().all(|name| name != row.0)));
-    let names = KNOWN_FAULTS.iter().chain(CONFLICTS).flat_map(|(names, _)| names.split(' '));
+    let rows = KNOWN_FAULTS.iter().chain(CONFLICTS).map(|row| row.0).chain(COMPANIONS);
+    let names = rows.flat_map(|names| names.split(' '));
     assert_eq!(Vec::from_iter(names.filter(|name| !all.contains(name))), [""; 0]);
 }

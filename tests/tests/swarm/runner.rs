@@ -135,9 +135,10 @@ impl Runner {
 
 fn recipe(seed: u64) -> Recipe {
     let changes = env::var("EAGLE_SWARM_WITH").unwrap_or_default();
-    // The quick run has no Redis.
-    let changes =
-        if env::var_os("EAGLE_REDIS8_BIN").is_some() { changes } else { changes + " -redis" };
+    // Not each run has these programs.
+    let programs = [("EAGLE_REDIS8_BIN", " -redis"), ("EAGLE_PREVIOUS_BIN", " -previous-release")];
+    let missing = programs.into_iter().filter(|(name, _)| env::var_os(name).is_none());
+    let changes = changes + &String::from_iter(missing.map(|row| row.1));
     match env::var("EAGLE_SWARM_ONLY") {
         Ok(names) => Recipe::of(seed, &names),
         Err(_) => Recipe::draw(seed, &changes, env::var_os("EAGLE_SWARM_KNOWN").is_some()),

@@ -79,6 +79,8 @@ pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked
 struct SearchEntry {
     record: OperationRecord,
     step: ModelStep,
+    /// A cheaper step that leaves the same state.
+    replay: ModelStep,
     /// The comparable result.
     result: Option<RespValue>,
 }
@@ -113,6 +115,7 @@ fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<SearchEntry>>> {
     records.sort_by_key(|record| (record.sent, record.sequence));
     let entry = |record: OperationRecord| SearchEntry {
         step: ModelStep::new(record.operation.for_model(), round.wall_ms),
+        replay: ModelStep::new(record.operation.for_replay(record.result.as_ref()), round.wall_ms),
         result: record.result.as_ref().map(|it| replies::comparable(&record.operation, it)),
         record,
     };
@@ -226,7 +229,7 @@ impl OrderSearch<'_> {
                 let is_final = !is_found && losses.is_empty() && self.fixes_state(record(at), open);
                 return if is_final { Err(EarlyEnd::Refuted) } else { Ok(is_found) };
             }
-            self.path.push(entries[at].step.clone());
+            self.path.push(entries[at].replay.clone());
             let done = Vec::from_iter(earlier(at).chain([at]));
             if self.is_new_state(&done, &sent) && self.extend_without(&done, &sent, losses)? {
                 return Ok(true);
@@ -271,7 +274,7 @@ impl OrderSearch<'_> {
         if self.steps > STEPS_MAX {
             return Err(EarlyEnd::TooManySteps);
         }
-        let SearchEntry { record, step, result } = &self.entries[at];
+        let SearchEntry { record, step, result, .. } = &self.entries[at];
         let (wanted, mut sent) = (self.model.run(&self.path, step), sent.clone());
         let mut mismatch =
             result.as_ref().and_then(|got| replies::difference(&record.operation, got, &wanted));

@@ -136,6 +136,14 @@ const CORE: &[Theme] = &[
     Theme {
         name: "lists",
         group: Some(CommandGroup::List),
+        // Clients block only on empty keys, and random commands rarely remove one.
+        templates: &[
+            "DEL $k $k",
+            "BLPOP|BRPOP $k $k 0.03|0.00$b",
+            "BLMOVE $k $k LEFT RIGHT 0.03|0.00$b",
+            "LPUSH|RPUSH $k $u",
+            "LPUSH|RPUSH $k $u $u",
+        ],
         create: Some(|key, len| vec![format!("RPUSH {key} {}", elements("m#", len))]),
         key_reads: &["LRANGE k 0 -1"],
         ..BLANK
@@ -158,6 +166,7 @@ const CORE: &[Theme] = &[
             ("start", &["0", "1", "-2"]),
             ("stop", &["-1", "2", "100"]),
         ],
+        templates: &["DEL $k $k", "BZPOPMIN|BZPOPMAX $k $k 0.03|0.00$b", "ZADD $k $n $m"],
         create: Some(|key, len| vec![format!("ZADD {key} {}", elements("# m#", len))]),
         key_reads: &["ZRANGE k 0 -1 WITHSCORES"],
         ..BLANK

@@ -254,7 +254,7 @@ impl<'a> Workload<'a> {
     /// Records an answered operation, and follows its redirection. Returns whether the node serves.
     fn note(&mut self, mut record: OperationRecord, node: usize) -> bool {
         let (operation, result) = (&record.operation, record.result.as_ref().expect("a reply"));
-        if operation.form != RequestForm::Plain {
+        if operation.form != RequestForm::Plain && matches!(result, RespValue::Array(_)) {
             let replies = operation.commands.iter().zip(replies::parts(result));
             replies.for_each(|(command, reply)| statistics::count_success(&command.args, reply));
         }
@@ -388,6 +388,11 @@ impl<'a> Workload<'a> {
             self.clients.clear();
         }
         Ok(())
+    }
+
+    /// Closes all connections.
+    pub(crate) fn disconnect(&mut self) {
+        self.clients.clear();
     }
 
     /// Repeats an operation until it is served, while no other runs.

@@ -9,12 +9,12 @@ use crate::{
     copies::{self, RoundAudits},
     deployment::{Deployment, KnownNames, NODES_MAX},
     directives,
-    faults::{EventOverlap, FAULTS, KILL_ALL, RoundEvent},
+    faults::{EventOverlap, KILL_ALL, RoundEvent},
+    folders,
     history::{Messages, Round},
     model::Model,
     node::{Node, PORTS_PER_NODE},
-    operators::OPERATORS,
-    recipe::{REPLICAS, Recipe, SINGLE},
+    recipe::{REPLICAS, Recipe, SINGLE, all_events},
     replies::Permit,
     search, statistics,
     subscribers::{Subscriber, TrackingClient},
@@ -24,6 +24,9 @@ use crate::{
 /// The ports of a world's nodes, its model, and a server for copies.
 pub(crate) const PORTS: u16 = (NODES_MAX + 2) * PORTS_PER_NODE;
 const ROUNDS: usize = 8;
+/// What all nodes get at the start of each round, in the worlds with these ingredients.
+const MODES: [(&str, &str); 2] =
+    [("cold", "DEBUG COLD ALL"), ("lazy-expiry", "DEBUG SET-ACTIVE-EXPIRE 0")];
 
 struct World<'a> {
     recipe: &'a Recipe,
@@ -49,7 +52,7 @@ pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u1
     let shared_config = directives::draw_for_world(recipe, &known);
     let mut model = Model::start(extra_node("model", 0), recipe, &shared_config)?;
     let commands = &model.commands() & &vocabulary.commands;
-    let mix = CommandMix::draw(recipe, &commands, &mut recipe.rng("commands"));
+    let mix = CommandMix::new(recipe, &commands);
     let deployment = Deployment::new(recipe, vocabulary, top, port, shared_config);
     let ports = deployment.hosts.iter().map(|host| {
         (
@@ -57,12 +60,12 @@ pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u1
             if recipe.has("primary-port") { host.node.primary_port() } else { host.node.port },
         )
     });
-    let events = FAULTS.iter().chain(OPERATORS);
+
     let mut world = World {
         recipe,
         workload: Workload::new(recipe, mix, ports.collect()),
         deployment,
-        events: events
+        events: all_events()
             .filter(|it| recipe.has(it.name) && it.shapes & recipe.shape() != 0)
             .collect(),
         permits: BTreeSet::new(),
@@ -77,7 +80,16 @@ pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u1
         world.end_round();
     }
     let World { deployment, workload, rounds, .. } = world;
-    let result = deployment.check_logs().and(result);
+    let may_diverge = rounds.iter().any(|round| {
+        [Permit::DiskError, Permit::NoMemory].iter().any(|it| round.permits.contains(it))
+    });
+    // A full sync hides a divergence from the audits.
+    let divergence = if may_diverge {
+        Ok(())
+    } else {
+        deployment.check_logs("a divergence", "The data here has diverged")
+    };
+    let result = deployment.check_logs("a crash", "panicked").and(divergence).and(result);
     drop(deployment);
     // A wrong reply explains more than the copy that differs later.
     let complete = &rounds[..rounds.len() - usize::from(result.is_err())];
@@ -125,6 +137,10 @@ impl World<'_> {
                 Vec::from_iter(self.rounds.iter().flat_map(|round| round.permits.clone()));
             self.deployment.round.permits = self.permits.clone();
             copies::check_backup(&mut self.deployment, &mut self.spare, &self.audits, &permits)?;
+            if recipe.has("restore-if-empty") {
+                self.workload.disconnect();
+                folders::restore_at_start(&mut self.deployment)?;
+            }
         }
         // With a timeout of an hour, the nodes might wait that long for a lease to end.
         let can_crash =
@@ -142,6 +158,9 @@ impl World<'_> {
         }
         self.workload.permits = permits.clone();
         self.deployment.round = Round { wall_ms, permits, ..Round::default() };
+        for (_, line) in MODES.iter().filter(|(name, _)| self.recipe.has(name)) {
+            self.deployment.hosts.iter().for_each(|host| drop(host.node.ask(line)));
+        }
         let (listeners, primary) = self.connect_listeners();
         self.workload.add_cells(number)?;
         let live = self.workload.live_cells(if is_last { 0 } else { number });
@@ -209,7 +228,7 @@ impl World<'_> {
         let read = |it: Option<Subscriber>| it?.read_all(&mut Connection::open(port, 2)?);
         let heard: Option<Vec<_>> = subscribers.into_iter().map(read).collect();
         is_connected &= heard.is_some();
-        if !is_connected && !permits.contains(&Permit::Outage) {
+        if !is_connected && !self.deployment.round.may_disconnect() {
             return Err("a listener has lost its connection without a cause".into());
         }
         let Some([mut first, mut second]) = heard.and_then(|it| <[_; 2]>::try_from(it).ok()) else {
@@ -251,6 +270,8 @@ impl World<'_> {
         let records = operations.iter().map(|operation| self.workload.run_alone(operation));
         let audits = RoundAudits { wall_ms, records: records.collect::<Checked<_>>()? };
         copies::check_replicas(&mut self.deployment, &audits)?;
+        copies::check_documents(&mut self.deployment)?;
+        copies::check_folder(&mut self.deployment, &mut self.spare, &audits)?;
         let of_snapshot = copies::audit_snapshot(&mut self.deployment, &mut self.spare, &audits)?;
         self.workload.records.extend(of_snapshot);
         self.audits.push(audits);

@@ -1,0 +1,212 @@
+//! What operators do to a data folder, on purpose or by mistake.
+
+use std::{
+    fs,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use eagle_tests::machine::files_below;
+
+use crate::{
+    Checked,
+    connection::wait_for,
+    deployment::Deployment,
+    faults::{EventOverlap, RoundEvent, event},
+    history::PermittedLoss,
+    operation::now,
+    operators::{restart, save},
+    recipe::{ALL, REPLICAS, SINGLE, UNSHARDED, WITH_FAILOVER},
+    replies::Permit::{DiskError, Outage},
+};
+
+pub(crate) const FOLDER_EVENTS: &[RoundEvent] = &[
+    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| restart(it, move_folder)),
+    event("renamed-folder", ALL, EventOverlap::First, &[Outage, DiskError], rename_folder),
+    event("deleted-caches", ALL, EventOverlap::Any, &[Outage], |it| restart(it, delete_caches)),
+    event("deleted-pools", SINGLE, EventOverlap::Alone, &[Outage, DiskError], delete_pools),
+    event("missing-pools", SINGLE | REPLICAS, EventOverlap::Alone, &[Outage], hide_pools),
+    event("other-dir", ALL, EventOverlap::Any, &[], change_dir),
+    event("restore-snapshot", SINGLE, EventOverlap::Alone, &[Outage], restore_snapshot),
+    event(
+        "restore-folder",
+        SINGLE | REPLICAS | WITH_FAILOVER,
+        EventOverlap::Alone,
+        &[Outage],
+        restore_folder,
+    ),
+    event("folder-copy", SINGLE | REPLICAS, EventOverlap::Any, &[], |it| {
+        it.copies_folder = true;
+        Ok(())
+    }),
+];
+
+/// Runs a script in a folder, with another path as `$0`.
+pub(crate) fn run_shell(dir: &Path, script: &str, other: &Path) {
+    let status = Command::new("sh").current_dir(dir).args(["-c", script]).arg(other).status();
+    assert!(status.expect("a shell").success(), "{script}");
+}
+
+/// Runs one of these scripts in a node's folder, and syncs that. `$0` is a path beside it.
+fn change_files(it: &mut Deployment<'_>, index: usize, scripts: &[&str]) {
+    let script = scripts[it.rng.usize(..scripts.len())];
+    it.trace(format!("n{index}: {script}"));
+    run_shell(&it.node(index).dir, script, &it.node(index).file("old"));
+    it.hosts[index].machine.sync(&it.hosts[index].node.dir);
+}
+
+pub(crate) fn pools_in(dir: &Path) -> Vec<PathBuf> {
+    let mut pools = files_below(dir);
+    pools.retain(|path| path.extension().is_some_and(|it| it == "pool"));
+    pools
+}
+
+/// Overwrites so many bytes in a part of a pool that is in use.
+pub(crate) fn damage_pool(it: &mut Deployment<'_>, dir: &Path, len: usize) {
+    let path = it.rng.choice(pools_in(dir)).expect("a pool");
+    let bytes = fs::read(&path).expect("a pool");
+    let used = bytes.chunks(512).enumerate().filter(|(_, sector)| **sector != [0; 512]);
+    let sector = it.rng.choice(Vec::from_iter(used)).expect("a header").0;
+    let offset = sector * 512 + it.rng.usize(..=512 - len);
+    it.trace(format!("{} is damaged at {offset}", path.display()));
+    let file = fs::File::options().write(true).open(path).expect("a pool");
+    file.write_all_at(&vec![it.rng.u8(..2) * 0x55; len], offset as u64).expect("a writable file");
+}
+
+fn end(it: &mut Deployment<'_>, index: usize) -> Checked {
+    it.await_burst();
+    if it.rng.bool() { it.kill(index) } else { it.stop(index) }
+}
+
+/// Copies the folder as to another disk, with or without its times.
+fn move_folder(it: &mut Deployment<'_>, index: usize) {
+    let scripts = [
+        r#"rm -rf "$0"; cp -a . "$0"; rm -rf ./*; cp -a "$0"/. ."#,
+        r#"rm -rf "$0"; cp -r . "$0"; rm -rf ./*; cp -r "$0"/. ."#,
+        r#"rm -rf "$0"; cp -a . "$0"; cp -a "$0"/. ."#,
+        "chown -R $(id -u) .",
+    ];
+    change_files(it, index, &scripts);
+}
+
+/// The folder has another name for a while, and the server keeps running.
+fn rename_folder(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    let (dir, other) = (it.node(victim).dir.clone(), it.node(victim).file("renamed"));
+    it.await_burst();
+    fs::rename(&dir, &other).expect("a writable folder");
+    it.sleep(&[0, 50, 1200]);
+    end(it, victim)?;
+    let _ = fs::remove_dir_all(&dir);
+    fs::rename(other, dir).expect("a writable folder");
+    it.start(victim);
+    Ok(())
+}
+
+/// Deletes some of the files without which a start is only slower.
+fn delete_caches(it: &mut Deployment<'_>, index: usize) {
+    for path in files_below(&it.node(index).dir) {
+        let name = path.file_name().expect("a name").to_string_lossy();
+        let is_cache = name.starts_with("shard")
+            && (name.ends_with(".checkpoint") || name.ends_with(".search"));
+        if (is_cache || name == "eagle.scrub") && it.rng.bool() {
+            fs::remove_file(&path).expect("a writable folder");
+        }
+    }
+}
+
+/// A server whose pools are deleted saves its data when it is stopped.
+fn delete_pools(it: &mut Deployment<'_>) -> Checked {
+    it.await_burst();
+    run_shell(&it.node(0).dir, "find . -name 'shard-*' -delete || true", &it.top);
+    it.sleep(&[0, 50, 1500]);
+    it.await_burst();
+    it.stop(0)?;
+    it.start(0);
+    Ok(())
+}
+
+/// One pool is missing at a start, or all as with an unmounted volume. The server must refuse to
+/// start, and have its data once they are back.
+fn hide_pools(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.all().find(|index| it.hosts[*index].follows.is_none()).expect("a primary");
+    end(it, victim)?;
+    let mut pools = pools_in(&it.node(victim).dir);
+    it.rng.shuffle(&mut pools);
+    if !it.recipe.has("missing-volume") {
+        pools.truncate(usize::from(pools.len() > 1));
+    }
+    let places = Vec::from_iter((0..pools.len()).map(|nth| it.top.join(format!("hidden{nth}"))));
+    pools.iter().zip(&places).for_each(|(from, to)| fs::rename(from, to).expect("a pool"));
+    if !pools.is_empty() {
+        it.start(victim);
+        wait_for(|| match it.hosts[victim].node.take_exit() {
+            Some(_) => Ok(Ok(())),
+            None if it.accepts_writes() => Err(format!("a start without a pool: {pools:?}")),
+            None => Ok(Err("a start does not end".into())),
+        })?;
+    }
+    places.iter().zip(&pools).for_each(|(from, to)| fs::rename(from, to).expect("a pool"));
+    it.start(victim);
+    Ok(())
+}
+
+/// `dir` changes until the next start. The pools must stay where they are.
+fn change_dir(it: &mut Deployment<'_>) -> Checked {
+    let victim = it.victim();
+    let other = it.node(victim).file("other");
+    fs::create_dir_all(&other).expect("a writable folder");
+    it.await_burst();
+    it.ask(victim, &format!("CONFIG SET dir {}", other.display()));
+    Ok(())
+}
+
+/// The server goes back to a snapshot, in one of the ways that the manual describes.
+fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
+    let Some((kept_before, lost_after)) = save(it) else { return Ok(()) };
+    it.await_burst();
+    let keeps_pools = it.rng.u8(..3) == 0 && !it.recipe.has("indexes");
+    for line in ["ACL DELUSER app", "FLUSHALL", "FUNCTION FLUSH"].iter().filter(|_| keeps_pools) {
+        it.insist(0, line)?;
+    }
+    it.stop(0)?;
+    let scripts: &[&str] = match keeps_pools {
+        true => &["mv ../dump.rdb ."],
+        false => &[
+            "rm -rf ./*; cp ../dump.rdb .",
+            "find . -name 'shard-*' -delete; rm -rf snapshots; mv ../dump.rdb .",
+        ],
+    };
+    change_files(it, 0, scripts);
+    it.round.losses.push(PermittedLoss { kept_before, lost_after, at: now() });
+    it.start(0);
+    Ok(())
+}
+
+/// A node goes back to an earlier copy of its folder. Only a group has the later writes elsewhere.
+fn restore_folder(it: &mut Deployment<'_>) -> Checked {
+    it.await_redundancy()?;
+    let victim = it.victim();
+    end(it, victim)?;
+    let copied = now();
+    change_files(it, victim, &[r#"rm -rf "$0"; cp -a . "$0""#]);
+    it.start(victim);
+    it.heal()?;
+    end(it, victim)?;
+    change_files(it, victim, &[r#"rm -rf ./*; cp -a "$0"/. ."#]);
+    if it.recipe.shape() & WITH_FAILOVER == 0 && it.hosts[victim].follows.is_none() {
+        it.round.losses.push(PermittedLoss { kept_before: copied, lost_after: copied, at: now() });
+    }
+    it.start(victim);
+    Ok(())
+}
+
+/// All volumes are lost, and the nodes restore the backup by themselves.
+pub(crate) fn restore_at_start(it: &mut Deployment<'_>) -> Checked {
+    it.all().try_for_each(|index| it.kill(index))?;
+    it.all().for_each(|index| it.node(index).wipe());
+    it.added_config.push("restore-if-empty yes".into());
+    it.all().for_each(|index| it.start(index));
+    it.heal()
+}
