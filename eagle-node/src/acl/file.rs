@@ -81,7 +81,7 @@ impl fmt::Display for AclFileError {
 /// At least one line is invalid.
 pub fn parse(text: &[u8], path: &str, channels: ChannelDefault) -> Result<Acl, AclFileError> {
     let mut errors = Vec::new();
-    let mut acl = Acl { users: Default::default(), next_user_id: 0 };
+    let mut acl = Acl { users: Default::default(), next_user_id: 0, ..Acl::default() };
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let line = line.trim_ascii();
         if !line.is_empty() && !line.starts_with(b"#") {

@@ -7,8 +7,8 @@
 //!
 //! - When a node learns of a change after it, it verifies the logins since then again. For one by
 //!   certificate, the user only has to be enabled.
-//! - Access that would outlast the connection, through a join or a new secret, is granted only
-//!   before it.
+//! - Access that would outlast the connection, through a join, a new secret or an announced
+//!   address, is granted only before it. So is the stream of a replica, which no core serves.
 //! - Until their first confirmation, a node's users are *provisional*: they can inspect and repair
 //!   the node, but use neither data nor users.
 
@@ -30,6 +30,10 @@ const PROVISIONAL_RULES: &str = "allkeys allchannels +@all -@read -@write -@sear
 /// The directives that such a user may set. Others could expose data, or evict it.
 const REPAIR_DIRECTIVES: [&str; 5] =
     ["loglevel", "maxclients", "cluster-node-timeout", "cluster-announce-*", "tls-*-file"];
+
+/// Why access that would outlast the connection is refused.
+pub(crate) const UNCONFIRMED: &str =
+    "the node has no leader, or has not caught up with it: try again";
 
 /// When and how a client has logged in.
 #[derive(Clone, Copy, Debug)]
@@ -142,6 +146,16 @@ impl Acl {
     pub(crate) fn is_login_current(&self, user: &AclUser) -> bool {
         user.name() == NODE_USER
             || self.find_same_user(user).is_some_and(|it| it.late_changes == user.late_changes)
+    }
+
+    /// Records an update of the shared users. `None` if the node has learned of it in time.
+    pub(crate) fn record_update(&mut self, outdated_since_us: Option<u64>) {
+        self.late_changes = self.late_changes.with(outdated_since_us);
+    }
+
+    /// Whether a change of any user since `before` may have been acknowledged before a login.
+    pub(crate) fn has_late_change(&self, before: &Self, login: LoginRecord) -> bool {
+        self.late_changes.concern_login(before.late_changes, login.at_us)
     }
 
     /// Sets whether all users are provisional.

@@ -109,13 +109,19 @@ pub struct Acl {
     users: BTreeMap<Vec<u8>, Arc<AclUser>>,
     /// The ID of the next new user.
     next_user_id: u64,
+    /// Those of all users, also of deleted ones.
+    late_changes: login::LateChanges,
 }
 
 impl Default for Acl {
     /// Only the default user, unrestricted and without a password.
     fn default() -> Self {
         let default = Arc::new(AclUser::unrestricted(DEFAULT_USER, 0));
-        Self { users: BTreeMap::from([(DEFAULT_USER.to_vec(), default)]), next_user_id: 1 }
+        Self {
+            users: BTreeMap::from([(DEFAULT_USER.to_vec(), default)]),
+            next_user_id: 1,
+            late_changes: Default::default(),
+        }
     }
 }
 

@@ -83,7 +83,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     }
     let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
     let unavailable = pairs.iter().find_map(|pair| {
-        unavailable_change(core, *pair).or_else(|| unconfirmed_secret(core, call, pair.0))
+        unavailable_change(core, *pair).or_else(|| unconfirmed_change(core, call, *pair))
     });
     if let Some((name, reason)) = unavailable {
         let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(reason));
@@ -135,25 +135,21 @@ fn unavailable_change(
     }
 }
 
-/// The same for a secret, if the client's login may have been revoked. The secret would stay when
-/// its connection is closed. Raft decides on a shared password instead.
-fn unconfirmed_secret(
+/// The same for a secret, or an address that would get data, if the client's login may have been
+/// revoked. The value would stay when its connection is closed. Raft decides on a shared password
+/// instead.
+fn unconfirmed_change(
     core: &Core,
     call: &NodeCall<'_>,
-    name: &[u8],
+    (name, value): (&[u8], &[u8]),
 ) -> Option<(&'static str, &'static str)> {
-    const UNCONFIRMED: &str = "the node has no leader, or has not caught up with it: try again";
-    let (name, shared) = (table::find(name)?.name, core.shared());
-    let is_checked = core.config().cluster.shares_users()
-        && is_secret_directive(name.as_bytes())
-        && name != "requirepass"
-        && !call.session.is_internal();
-    // The core may not have loaded the confirmed users yet.
-    let is_confirmed = || {
-        shared.cluster.are_users_confirmed(call.now.mono_us)
-            && shared.config().1.acl.is_login_current(&call.session.user)
-    };
-    (is_checked && !is_confirmed()).then_some((name, UNCONFIRMED))
+    let name = table::find(name)?.name;
+    // An announced address may be reset, because a wrong one can keep the node from catching up.
+    let is_address =
+        name.ends_with("-url") || name.contains("-announce-") && !matches!(value, b"" | b"0");
+    let is_lasting = is_address || is_secret_directive(name.as_bytes()) && name != "requirepass";
+    (is_lasting && core.may_have_revoked(call.session, call.now))
+        .then_some((name, crate::acl::login::UNCONFIRMED))
 }
 
 fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {

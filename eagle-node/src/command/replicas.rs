@@ -107,8 +107,14 @@ fn attach_replica(
     if call.session.is_replica() {
         return Ok(());
     }
-    if !core.config().replica.primary.is_empty() && !core.shared().primary_link.is_up() {
+    let is_replica = !core.config().replica.primary.is_empty();
+    if is_replica && !core.shared().primary_link.is_up() {
         return Err(Error::Message("NOMASTERLINK Can't SYNC while not connected with my master"));
+    }
+    if is_replica && core.may_have_revoked(call.session, call.now) {
+        return Err(Error::Message(
+            "NOMASTERLINK This node has not caught up with the shared users",
+        ));
     }
     if !is_primary_of_caller(core, call) {
         return Err(Error::Message(

@@ -64,7 +64,7 @@ use crate::{
 
 /// The error for a remote client while neither a password nor the configuration protects the
 /// server.
-const PROTECTED_MODE_DENIED: &str = "DENIED EagleDB is running in protected mode because protected \
+pub(super) const PROTECTED_MODE_DENIED: &str = "DENIED EagleDB is running in protected mode because protected \
                                      mode is enabled and no password is set for the default user. \
                                      In this mode connections are only accepted from the loopback \
                                      interface. If you want to connect from external computers, \

@@ -31,10 +31,15 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
-        let must_reconnect = has_missed_certificate_user(session, &core.config, before);
+        let must_reconnect = must_reconnect(session, &core.config, before);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
             session.access.must_reconnect |= must_reconnect;
+            // What others do reaches it meanwhile, for as long as its script runs.
+            let listens = session.is_subscriber() || has_feed(session);
+            if listens && (must_reconnect || !session.would_stay_connected(&acl)) {
+                to_close.push((session.conn, false));
+            }
         } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() || must_reconnect
         {
             let is_executing =
@@ -50,14 +55,25 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
 }
 
+/// Whether it gets what other clients do, and no permission is checked for that any more.
+fn has_feed(session: &Session) -> bool {
+    session.is_monitor()
+        || session.tracking.is_some()
+        || session.is_replica() && session.user.name() != acl::NODE_USER
+}
+
+/// Whether a session has started something that the changes since `before` might have refused, had
+/// the node known them in time. It may have logged in as another user since.
+pub(super) fn must_reconnect(session: &Session, config: &Config, before: &acl::Acl) -> bool {
+    has_missed_certificate_user(session, config, before)
+        || has_feed(session)
+            && session.login_record().is_some_and(|login| config.acl.has_late_change(before, login))
+}
+
 /// Whether a client's certificate names another user, which the node has just learned of and should
 /// have known when the client connected. Such a client must connect again: a change of its user
 /// would leave it with what it has started as the old one, such as `MONITOR`.
-pub(super) fn has_missed_certificate_user(
-    session: &Session,
-    config: &Config,
-    before: &acl::Acl,
-) -> bool {
+fn has_missed_certificate_user(session: &Session, config: &Config, before: &acl::Acl) -> bool {
     let Some(names) = &session.access.certificate_names else { return false };
     let Some(Ok(user)) = config.acl.find_certificate_user(names, config.tls.user_field) else {
         return false;
@@ -121,6 +137,16 @@ impl Core {
         if self.shared.config_version() != self.config_version {
             self.reload_changed_users(now);
         }
+    }
+
+    /// Whether a change that this core does not know may have revoked a session's login.
+    pub(crate) fn may_have_revoked(&self, session: &Session, now: TurnTime) -> bool {
+        // The core may not have loaded the confirmed users yet.
+        let is_confirmed = || {
+            self.shared.cluster.are_users_confirmed(now.mono_us)
+                && self.shared.config().1.acl.is_login_current(&session.user)
+        };
+        self.config.cluster.shares_users() && !session.is_internal() && !is_confirmed()
     }
 
     #[cold]

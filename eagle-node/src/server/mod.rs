@@ -284,8 +284,7 @@ impl ServerNode {
         let mut pool_set = start::lock_pools(&config, &receiver)?;
         start::restore_role_and_data(&mut config, &receiver)?;
         let io_backend = start::plan_resources(&mut config, pool_set.as_ref(), &mut cpus)?;
-        let cores = config.shards;
-        let listeners = start::listen(&config)?;
+        let (cores, listeners) = (config.shards, start::listen(&config)?);
         let meshes = ring_mesh::mesh(cores)
             .map_err(|error| StartError::System { operation: "make an eventfd", error })?;
         let (shutdown, clock) = (Arc::new(ShutdownState::default()), NodeClock::start());
@@ -302,17 +301,11 @@ impl ServerNode {
         let loopback = Arc::new(loopback);
         let handle = ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker));
         let cluster = handle?.map(Arc::new);
-        let resume = resume::open(pool_set.as_ref(), &pools, &shared);
-        let (replicas, snapshots, job_context) = start_services(
-            &shared,
-            loopback,
-            cluster,
-            &shutdown,
-            clock,
-            &waker,
-            (saved_backlog, resume),
-        )
-        .map_err(|error| StartError::System { operation: "start a thread", error })?;
+
+        let saved = (saved_backlog, resume::open(pool_set.as_ref(), &pools, &shared));
+        let (replicas, snapshots, job_context) =
+            start_services(&shared, loopback, cluster, &shutdown, clock, &waker, saved)
+                .map_err(|error| StartError::System { operation: "start a thread", error })?;
         let addresses = listeners.addresses();
         let handles = NodeHandles {
             shared,

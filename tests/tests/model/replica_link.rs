@@ -44,7 +44,7 @@ fn describe(action: LinkAction) -> Option<String> {
         LinkAction::SavePosition(None) => "forget".to_owned(),
         LinkAction::Acknowledge { applied, .. } => format!("ack {applied}"),
         LinkAction::ReportBackoff(_, delay_ms) => format!("back off {delay_ms}"),
-        LinkAction::AwaitUsers(version) => format!("await users {version}"),
+
         LinkAction::ReportUp { .. } | LinkAction::Relay(_) => return None,
     })
 }
@@ -98,6 +98,23 @@ fn a_batch_goes_to_the_core_of_its_key_and_is_acknowledged_once_applied() {
     assert_eq!(link.handle(LinkEvent::BatchApplied), "0: [SELECT SET #mark], ack 150");
     assert_eq!(link.handle(LinkEvent::BatchApplied), "ack 177");
     assert_eq!([link.after_ms(999), link.after_ms(1)], ["", "ack 177"]);
+}
+
+#[test]
+fn nothing_behind_a_barrier_is_applied_without_its_users() {
+    // The link is silent meanwhile. A new connection continues before the barrier.
+    let mut link = ScriptedLink::connected();
+    let stream = ["SET b 1", "REPLCONF GETACK 7", "INCR b"];
+    assert_eq!(link.receive(&stream), "0: [SET #mark]");
+    assert_eq!([link.handle(LinkEvent::BatchApplied), link.after_ms(5000)], ["ack 127", ""]);
+    assert_eq!([link.handle(LinkEvent::Disconnected), link.after_ms(100)], ["", "connect"]);
+    assert_eq!(link.connect(None), "psync one 128");
+    link.handle(LinkEvent::SyncReply("+CONTINUE one"));
+    assert_eq!(
+        (link.receive(&stream[1..]), link.machine.awaited_users()),
+        (String::new(), Some(7))
+    );
+    assert!(link.handle(LinkEvent::UsersCurrent).starts_with("0: [INCR #mark]"));
 }
 
 #[test]

@@ -3,10 +3,11 @@
 //! A connection beyond the limit may come from a replica or a slot migration, which only its first
 //! bytes show. Until they arrive it is *unidentified*. A node then gets a reserved permit, and any
 //! other client the error. The greeting grants nothing else: a node must still log in.
+//! The same holds for a connection that protected mode refuses unless it is a member's.
 
 use super::{CloseState, Session};
 use crate::{
-    core::Core,
+    core::{Core, dispatch::PROTECTED_MODE_DENIED},
     origin::{PeerAddr, TurnTime},
     shared::{
         SharedState,
@@ -23,7 +24,7 @@ const LOGIN_TIMEOUT_US: u64 = 10_000_000;
 
 /// Counts a new connection, or queues it as unidentified.
 pub(super) fn admit(core: &mut Core, session: &mut Session, now: TurnTime) {
-    if !acquire(core, session, PermitKind::Client) {
+    if session.is_protected() || !acquire(core, session, PermitKind::Client) {
         session.socket.is_unidentified = true;
         core.sessions.unidentified.push_back((session.conn, now.mono_us + GREETING_TIMEOUT_US));
         refuse_overdue(core, now);
@@ -43,7 +44,7 @@ pub(crate) fn identify(core: &mut Core, session: &mut Session, input: &[u8]) {
     session.socket.is_unidentified = false;
     if !(is_node && acquire(core, session, PermitKind::NodeReserve)) {
         core.metrics.stats.rejected_connections += 1;
-        refuse(session, MAX_CLIENTS);
+        refuse_unidentified(session);
     }
 }
 
@@ -63,7 +64,7 @@ pub(super) fn refuse_overdue(core: &mut Core, now: TurnTime) {
             // A reply would wait for a handshake that may never come.
             core.kill_client(conn, false);
         } else {
-            refuse(session, MAX_CLIENTS);
+            refuse_unidentified(session);
             core.sessions.mark_for_flush(conn);
         }
     }
@@ -74,6 +75,10 @@ pub(super) fn is_login_overdue(session: &Session, now: TurnTime) -> bool {
     session.socket.permit == Some(PermitKind::NodeReserve)
         && !session.is_authenticated()
         && now.mono_us > session.activity.created_us + LOGIN_TIMEOUT_US
+}
+
+fn refuse_unidentified(session: &mut Session) {
+    refuse(session, if session.is_protected() { PROTECTED_MODE_DENIED } else { MAX_CLIENTS });
 }
 
 /// Closes a new connection with this error.

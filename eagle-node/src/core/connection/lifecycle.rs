@@ -50,15 +50,17 @@ impl Core {
             session.enable_slot_checks(port > 0 && port == self.config.tls.port, is_shard_port);
         }
         self.metrics.stats.connections += 1;
+        let has_members =
+            || self.shared.cluster.view().is_some_and(|it| it.topology.nodes().count() > 1);
+        let refusal = dispatch::protected_mode_error(&self.config, &session.peer);
+        // A member logs in with its key, whatever the default user is.
+        if refusal.is_some() && has_members() {
+            (session.access.auth_state, session.access.was_authenticated) =
+                (AuthState::Protected, false);
+        }
         client_limit::admit(self, &mut session, now);
-        if let Some(line) = dispatch::protected_mode_error(&self.config, &session.peer) {
-            // A member logs in with its key, whatever the default user is.
-            if self.shared.cluster.view().is_some_and(|view| view.topology.nodes().count() > 1) {
-                (session.access.auth_state, session.access.was_authenticated) =
-                    (AuthState::Protected, false);
-            } else {
-                client_limit::refuse(&mut session, line);
-            }
+        if let Some(line) = refusal.filter(|_| !session.is_protected()) {
+            client_limit::refuse(&mut session, line);
         }
         self.sessions.put_back(session);
     }

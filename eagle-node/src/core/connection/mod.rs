@@ -424,18 +424,25 @@ impl Session {
         }
     }
 
+    pub(crate) fn login_record(&self) -> Option<LoginRecord> {
+        let implicit = || LoginRecord::new(b"", self.activity.created_us);
+        let is_logged_in = self.access.auth_state == AuthState::Authenticated;
+        is_logged_in.then(|| self.access.login.as_deref().copied().unwrap_or_else(implicit))
+    }
+
+    /// Whether it would keep its user and its subscriptions after [`Self::refresh_user`].
+    pub(crate) fn would_stay_connected(&self, acl: &Acl) -> bool {
+        let user = acl.verify_login(&self.user, || self.login_record());
+        self.user.name() == NODE_USER || user.is_some_and(|user| self.has_only_channels_of(user))
+    }
+
     /// Refreshes its user from the ACL. Returns false if it has lost its user, and must be closed.
     #[must_use]
     pub fn refresh_user(&mut self, acl: &Acl) -> bool {
         if self.is_internal() || self.user.name() == NODE_USER {
             return true;
         }
-        let login = || {
-            let implicit = || LoginRecord::new(b"", self.activity.created_us);
-            let is_logged_in = self.access.auth_state == AuthState::Authenticated;
-            is_logged_in.then(|| self.access.login.as_deref().copied().unwrap_or_else(implicit))
-        };
-        let Some(user) = acl.verify_login(&self.user, login) else {
+        let Some(user) = acl.verify_login(&self.user, || self.login_record()) else {
             // A running command checks its permissions again. No user of an ACL has this ID.
             self.log_in(&Arc::new(AclUser::new(self.user.name(), u64::MAX, ChannelDefault::None)));
             self.access.auth_state = AuthState::Required;

@@ -206,15 +206,16 @@ impl Core {
         row: &CommandRow,
         args: Args<'_>,
     ) -> Option<DispatchFlow> {
+        let needs_no_login = row.spec.flags.contains(CommandFlags::NO_AUTH);
         if session.is_protected() {
-            let is_node_login = row.spec.name == "auth" && args.len() == 3 && &args[1] == NODE_USER;
+            let is_node_login = needs_no_login && args.len() == 3 && &args[1] == NODE_USER;
             return (!is_node_login).then(|| {
                 let flow = session.reply_error(PROTECTED_MODE_DENIED);
                 session.close_after_error();
                 flow
             });
         }
-        (!row.spec.flags.contains(CommandFlags::NO_AUTH))
+        (!needs_no_login)
             .then(|| self.deny_command(session, (row, args), b"NOAUTH Authentication required."))
     }
 

@@ -39,7 +39,7 @@ use crate::{
         event::CoreActions,
         notify::tables::{ClientTracking, Subscription, TrackingMode},
         rpc::report::SubscriptionKind,
-        users::has_missed_certificate_user,
+        users::must_reconnect,
     },
     engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},
@@ -343,7 +343,7 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     // If this core is behind instead, it refreshes the user with all others.
     let has_missed_change = arrival.config_version < core.config_version;
     if has_missed_change
-        && (has_missed_certificate_user(&session, &core.config, &Acl::default())
+        && (must_reconnect(&session, &core.config, &Acl::default())
             || !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions()))
     {
         session.close_state = CloseState::Immediate;

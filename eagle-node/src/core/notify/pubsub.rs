@@ -15,6 +15,7 @@ use eagle_resp::{Protocol, Reply, ReplyReferences, pieces::SHARED_LEN_MIN};
 use eagle_shard::{glob, slot::SlotId};
 
 use crate::{
+    acl::AclUser,
     core::{
         Core,
         connection::{CloseState, Session},
@@ -61,8 +62,12 @@ impl Session {
 
     /// Whether its user may still use all channels to which it has subscribed.
     pub(crate) fn may_keep_subscriptions(&self) -> bool {
+        self.has_only_channels_of(&self.user)
+    }
+
+    pub(crate) fn has_only_channels_of(&self, user: &AclUser) -> bool {
         self.all_subscriptions()
-            .all(|(kind, name)| self.user.may_use_channel(&name, kind == SubscriptionKind::Pattern))
+            .all(|(kind, name)| user.may_use_channel(&name, kind == SubscriptionKind::Pattern))
     }
 
     fn all_subscriptions(&self) -> impl Iterator<Item = Subscription> {

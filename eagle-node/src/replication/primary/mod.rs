@@ -300,7 +300,12 @@ impl ReplicationSource {
     pub fn handle_event(&mut self, event: ReplEvent, now: Instant) {
         self.now = now;
         match event {
-            ReplEvent::Batch(stream) => self.append_batch(&stream),
+            ReplEvent::Batch(stream) => {
+                if !stream.bytes.is_empty() {
+                    self.announce_users();
+                }
+                self.append_batch(&stream);
+            }
             ReplEvent::WaitRequest(acks) => self.wait_requests.add(acks, self.last_command_offset),
             ReplEvent::ReplicaConnected(handshake, socket) => {
                 self.accept_replica(handshake, socket);
@@ -322,9 +327,6 @@ impl ReplicationSource {
 
     /// Adds a batch of a core's events to the stream.
     fn append_batch(&mut self, batch: &StreamBatch) {
-        if !batch.bytes.is_empty() {
-            self.announce_users();
-        }
         let (mut start, before, now) = (0, self.backlog.end(), self.now);
         let mut unfed = (before, self.merger.selected_db());
         self.advance_backup(batch.unix_ms);

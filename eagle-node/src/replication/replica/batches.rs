@@ -200,6 +200,8 @@ pub(super) struct StreamBatcher {
     position: ReplPosition,
     parser: RequestParser,
     transaction: Option<PartialTransaction>,
+    /// The barrier at which the parser has stopped. The position is before it.
+    barrier: Option<Vec<u8>>,
     /// The offset after the last `REPLCONF GETACK`.
     ack_requested_at: u64,
     waiting: VecDeque<WaitingBatch>,
@@ -226,6 +228,7 @@ impl StreamBatcher {
             position,
             parser: RequestParser::default(),
             transaction: None,
+            barrier: None,
             ack_requested_at: 0,
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -265,7 +268,22 @@ impl StreamBatcher {
 
     /// Whether it has space for more of the stream.
     pub(super) fn wants_input(&self) -> bool {
-        self.waiting.len() < 2
+        self.waiting.len() < 2 && self.barrier.is_none()
+    }
+
+    /// The version of the shared users that the rest of the stream needs.
+    pub(super) fn barrier(&self) -> Option<u64> {
+        decode_barrier(self.barrier.as_ref()?)
+    }
+
+    pub(super) fn pass_barrier(
+        &mut self,
+        actions: &mut VecDeque<LinkAction>,
+    ) -> Result<(), InvalidRequest> {
+        if let Some(request) = self.barrier.take() {
+            self.add_request(&request);
+        }
+        self.receive(&[], actions)
     }
 
     pub(super) fn set_mode(&mut self, mode: ApplyMode) {
@@ -293,9 +311,9 @@ impl StreamBatcher {
         self.relay(actions);
     }
 
-    /// Drops an incomplete request or transaction, because the connection has ended.
+    /// Drops an incomplete request or transaction, and all behind a barrier, at a disconnect.
     pub(super) fn drop_incomplete(&mut self) {
-        (self.parser, self.transaction) = (RequestParser::default(), None);
+        (self.parser, self.transaction, self.barrier) = (RequestParser::default(), None, None);
     }
 
     /// Adds received bytes.
@@ -304,12 +322,17 @@ impl StreamBatcher {
         bytes: &[u8],
         actions: &mut VecDeque<LinkAction>,
     ) -> Result<(), InvalidRequest> {
+        debug_assert!(self.barrier.is_none(), "nothing is read at a barrier");
         let mut parser = std::mem::take(&mut self.parser);
         parser.extend(bytes);
         self.to_relay.reserve(bytes.len());
         let result = loop {
             match parser.next() {
-                Ok(Some(request)) => self.add_request(request, actions),
+                Ok(Some(request)) if decode_barrier(request).is_some() => {
+                    self.barrier = Some(request.to_vec());
+                    break Ok(());
+                }
+                Ok(Some(request)) => self.add_request(request),
                 end => break end.map(drop),
             }
         };
@@ -333,7 +356,7 @@ impl StreamBatcher {
         actions.push_back(LinkAction::Relay(BacklogMessage::Chunk(chunk)));
     }
 
-    fn add_request(&mut self, request: &[u8], actions: &mut VecDeque<LinkAction>) {
+    fn add_request(&mut self, request: &[u8]) {
         let mut args = iter_args(request);
         let (name, first) = (args.next(), args.next());
         let is = |other: &[u8]| name.is_some_and(|name| name.eq_ignore_ascii_case(other));
@@ -373,7 +396,6 @@ impl StreamBatcher {
         }
         if is(b"REPLCONF") {
             self.ack_requested_at = self.position.end;
-            actions.extend(decode_barrier(first, args.next()).map(LinkAction::AwaitUsers));
         }
     }
 

@@ -18,6 +18,8 @@ pub(crate) enum LinkError {
     /// A client closed the link with `CLIENT KILL`.
     #[error("a client killed the connection")]
     Killed,
+    #[error("this node has not caught up with the shared users")]
+    UsersBehind,
     /// A key here is damaged, and a full sync is to replace it.
     #[error("a key here is damaged, and needs a full sync")]
     Damaged,

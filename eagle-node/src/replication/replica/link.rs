@@ -42,7 +42,7 @@ use crate::{
     config::{Config, PoolMode, SyncMode},
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
-    replication::user_barrier,
+    replication::user_barrier::UserWait,
     shared::replication::data_set::DataSetRecord,
     shared::{
         cluster::healing::HealingSchedule,
@@ -84,6 +84,8 @@ pub(super) struct PrimaryLink {
     /// A rewind did not fit beside the data here. A full sync may, because it replaces all of it.
     pub(super) declines_rewind: bool,
     healing: HealingSchedule,
+    /// The wait at a barrier. It outlasts the connection.
+    user_wait: Option<UserWait>,
     /// The next connection asks for a full sync. The position stays, in case that fails.
     wants_full_sync: bool,
     /// What the last snapshot was for.
@@ -137,6 +139,7 @@ pub(super) fn run_link(
             has_requested_rewind: false,
             declines_rewind: false,
             healing: HealingSchedule::default(),
+            user_wait: None,
             wants_full_sync: false,
             loaded_kind: SyncKind::Full,
             down_reason: String::new(),
@@ -250,8 +253,7 @@ impl PrimaryLink {
                 LinkAction::ReportUp { position, was_full_sync } => {
                     self.report_up(&position, was_full_sync, config)?;
                 }
-                // A link that stops applies all that it has received, for a promotion.
-                LinkAction::AwaitUsers(version) => _ = self.wait_for_users(Some(version)),
+
                 LinkAction::Apply(batch) => {
                     let sent = self.applier.send(&batch, config);
                     sent.map_err(|error| self.diverge(error))?;
@@ -271,9 +273,23 @@ impl PrimaryLink {
         Ok(count)
     }
 
-    fn wait_for_users(&self, version: Option<u64>) -> bool {
-        let LinkContext { shared, clock, .. } = &self.context;
-        user_barrier::wait_for_users(shared, *clock, version, || self.is_stopped())
+    /// Passes a barrier once the node has its users. Otherwise returns when to try again. The end
+    /// of the connection drops what is behind it, which was not acknowledged.
+    fn try_barrier(&mut self, version: u64) -> Result<Duration, LinkError> {
+        let (cluster, now_us) = (&self.context.shared.cluster, self.context.clock.mono_us());
+        let wait =
+            *self.user_wait.get_or_insert(UserWait { version: Some(version), start_us: now_us });
+        match wait.poll(cluster, now_us) {
+            None => {
+                self.user_wait = None;
+                self.handle(LinkEvent::UsersCurrent).map(|()| Duration::ZERO)
+            }
+            Some(_) if self.is_stopped() => Err(ConnectionError::Stopped.into()),
+            Some(_) if now_us > wait.start_us + UserWait::LINK_TIMEOUT_US => {
+                Err(LinkError::UsersBehind)
+            }
+            Some(pause) => Ok(pause),
+        }
     }
 
     /// Sends a message to the replication thread. The queue has no limit, so the link regularly
@@ -291,6 +307,10 @@ impl PrimaryLink {
 
     /// Waits for a part of the stream, for replies of a core, or for the time to reconnect.
     fn wait_for_event(&mut self) -> Result<(), LinkError> {
+        if let Some(version) = self.machine.awaited_users() {
+            self.applier.read_replies();
+            return self.try_barrier(version).map(thread::park_timeout);
+        }
         let wants_input = self.machine.wants_input();
         if wants_input && self.spool.is_some() {
             self.applier.read_replies();
@@ -356,7 +376,11 @@ impl PrimaryLink {
     }
 
     fn connect(&mut self, config: &Config) -> Result<(), LinkError> {
-        let LinkContext { shared, tls_connect, .. } = &self.context;
+        let LinkContext { shared, tls_connect, clock, .. } = &self.context;
+        self.user_wait.take_if(|wait| wait.poll(&shared.cluster, clock.mono_us()).is_none());
+        if self.user_wait.is_some() {
+            return Err(LinkError::UsersBehind);
+        }
         shared.primary_link.back_off_until(0);
         let mut connection =
             ServerConnection::connect(&self.primary, config, *tls_connect, self.stop_flag.clone())?;
@@ -412,9 +436,13 @@ impl PrimaryLink {
     }
 
     fn load_full_sync(&mut self, offset: u64) -> Result<(), LinkError> {
-        // The snapshot replaces the barriers before it.
-        if !self.wait_for_users(None) {
-            return Err(ConnectionError::Stopped.into());
+        let LinkContext { shared, clock, .. } = &self.context;
+        let wait = UserWait { version: None, start_us: clock.mono_us() };
+        while let Some(pause) = wait.poll(&shared.cluster, clock.mono_us()) {
+            if self.is_stopped() {
+                return Err(ConnectionError::Stopped.into());
+            }
+            thread::park_timeout(pause);
         }
         let Some(mut connection) = self.connection.take() else { return Ok(()) };
         let (spool, kind) = full_sync::full_sync(self, &mut connection, offset)?;

@@ -77,6 +77,8 @@ pub enum LinkEvent<'a> {
     CaughtUp,
     /// Bytes of the stream have arrived.
     Received(&'a [u8]),
+    /// The node has the users of [`LinkMachine::awaited_users`].
+    UsersCurrent,
     /// The oldest batch in flight has been applied, and survives a crash of the process.
     BatchApplied,
     /// A command has failed here. The connections to the cores are closed.
@@ -103,8 +105,7 @@ pub enum LinkAction {
         /// Whether a full sync has loaded the data.
         was_full_sync: bool,
     },
-    /// Wait until the node has this version of the shared users.
-    AwaitUsers(u64),
+
     /// Send requests to a core.
     Apply(RequestBatch),
     /// Store this position for a restart, or forget the stored one.
@@ -276,6 +277,12 @@ impl LinkMachine {
             && self.stream.as_ref().is_some_and(StreamBatcher::wants_input)
     }
 
+    /// The version of the shared users without which the stream does not continue.
+    #[must_use]
+    pub fn awaited_users(&self) -> Option<u64> {
+        self.stream.as_ref()?.barrier()
+    }
+
     /// When it connects next, if it waits for that.
     #[must_use]
     pub fn reconnect_at_ms(&self) -> Option<u64> {
@@ -318,6 +325,11 @@ impl LinkMachine {
                     let received = stream.receive(bytes, &mut self.actions);
                     return received.map_err(|InvalidRequest| ProtocolError::InvalidStream);
                 }
+            }
+            LinkEvent::UsersCurrent => {
+                let passed =
+                    self.stream.as_mut().map_or(Ok(()), |it| it.pass_barrier(&mut self.actions));
+                return passed.map_err(|InvalidRequest| ProtocolError::InvalidStream);
             }
             LinkEvent::BatchApplied => self.stream.iter_mut().for_each(StreamBatcher::on_applied),
             LinkEvent::Diverged => {
@@ -417,8 +429,8 @@ impl LinkMachine {
         let acked = self.last_ack.map_or(0, |(acked, _)| acked);
         let is_requested = acked < stream.ack_requested_at();
         let is_awaited = is_member || is_requested || applied >= acked + UNACKNOWLEDGED_BYTES_MAX;
-        // While the cores hang, the link is silent, so that the primary stops waiting for it.
-        let is_alive = if is_member { stream.is_idle() } else { stream.wants_input() };
+        // A link that cannot continue is silent, so that the primary stops waiting for it.
+        let is_alive = stream.wants_input() && (!is_member || stream.is_idle());
         let is_late = self.last_ack.is_none_or(|(_, at_ms)| now_ms >= at_ms + HEARTBEAT_MS);
         if applied > acked && is_awaited || is_late && (is_alive || applied > acked) {
             self.last_ack = Some((applied, now_ms));

@@ -436,7 +436,7 @@ impl SimReplicaLink {
                 LinkAction::SavePosition(saved) => self.saved = saved,
                 LinkAction::Relay(message) => relay(replicas, message, now),
                 LinkAction::Acknowledge { applied } => self.acks.push(applied),
-                LinkAction::AwaitUsers(_) | LinkAction::ReportBackoff(..) => {}
+                LinkAction::ReportBackoff(..) => {}
             }
         }
         self.poll_fsync(sim);

@@ -4,9 +4,12 @@ use std::{fs, sync::Arc, thread};
 
 use eagle_node::acl::password::PasswordHash;
 use eagle_tests::{
+    cluster::text,
     is_long,
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
+    wait::wait_until,
 };
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tempfile::TempDir;
@@ -158,19 +161,45 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
     let limit_files = |current| {
         prlimit(pid, Resource::Fsize, Rlimit { current, maximum: None }).expect("it is ours");
     };
-    let mut with_old_password = group.connect(stale);
+    group.call(primary, "ACL SETUSER probe on nopass +ping");
+    let [mut with_old_password, mut tracker] = [(); 2].map(|()| group.connect(stale));
     limit_files(Some(1));
     assert_eq!(group.call(primary, "CONFIG SET requirepass new"), "OK");
     group.network.login = Some("AUTH default new");
     thread::scope(|scope| {
         let write = scope.spawn(|| group.call(primary, "SET later secret"));
         group.wait_for_reply(other, "GET later", "secret");
-        let replies = ["AUTH old", "GET later"].map(|line| with_old_password.text(line));
+        let lines = ["AUTH old", "GET later", "CONFIG SET cluster-announce-port 1", "SYNC"];
+        let replies = lines.map(|line| with_old_password.text(line));
+        // It hides behind another user.
+        let started = ["AUTH old", "CLIENT TRACKING ON BCAST", "AUTH probe any"]
+            .map(|line| tracker.text(line));
         limit_files(None);
+        assert_eq!(started, ["OK"; 3]);
         assert!(replies[0] == "OK" && replies[1] != "secret", "{replies:?}");
+        assert!(replies[2].contains("not caught up") && replies[3].starts_with("NOMASTERLINK"));
         assert_eq!(write.join().expect("a reply"), "OK");
     });
     assert_eq!(group.call(stale, "GET later"), "secret");
+    assert!(with_old_password.call("PING").is_none() && tracker.call("PING").is_none());
+}
+
+#[test]
+fn a_deleted_user_hears_nothing_while_its_script_runs() {
+    // The script locks only its own key, so that others are served.
+    let server = ServerProcess::eagledb(&["--shards", "4", "--busy-reply-threshold", "3600000"]);
+    let [mut admin, mut app] = [(); 2].map(|()| RawClient::connect(server.address()));
+    admin.call(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all"]);
+    app.call(&["HELLO", "3", "AUTH", "app", "pw"]);
+    app.call(&["SUBSCRIBE", "news"]);
+    app.send(&[b"EVAL_RO", b"while true do end", b"1", b"unused"]);
+    wait_until("the script runs", || {
+        text(&admin.call(&["CLIENT", "LIST"])).contains("cmd=eval_ro")
+    });
+    admin.call(&["ACL", "DELUSER", "app"]);
+    admin.call(&["PUBLISH", "news", "secret"]);
+    admin.call(&["SCRIPT", "KILL"]);
+    assert_eq!(app.reply().ok(), None);
 }
 
 #[test]
