@@ -14,19 +14,17 @@ cd "$top"
 # The emulators each use one CPU for long, so they run beside the other parts. `regressions`
 # measures, so it runs alone.
 emulated=(arm64 image)
-parts=("${emulated[@]}" tests source upgrade {group,cluster}-faults failing-calls package tarball
+parts=("${emulated[@]}" tests source upgrade swarm failing-calls package tarball
   cargo-install chart address thread epoll pmem regressions)
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
-group_faults='test(/^failover_group::mixed::mixed_faults/)'
-cluster_faults='test(/^cluster_faults::no_acknowledged_write/)'
 failing_calls='test(/^failing_calls::each_call_of/)'
 # These check the tests, not the server, so they are left to `deploy/test.sh --long`.
-controls='test(/each_mutation_is_detected|the_same_(cut_loses|faults_lose)_writes/)'
-others="not ($upgrade | $group_faults | $cluster_faults | $failing_calls | $controls)"
+controls='test(/each_mutation_is_detected|the_same_faults_lose_writes/)'
+others="not ($upgrade | $failing_calls | $controls)"
 
 # These could narrow the tests, repeat a failed one, or name another program.
 for name in ${!EAGLE_*} ${!NEXTEST_*}; do [ "$name" = EAGLE_CACHE ] || unset "$name"; done
-# The fault tests print their totals, which `inject_faults` checks.
+# A test that passes may print what it has skipped.
 export NEXTEST_SUCCESS_OUTPUT=immediate CARGO_TERM_COLOR=never
 # A commit is built once, as in CI.
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4
@@ -50,13 +48,6 @@ long() {
 with_tracefs() {
   unshare --mount sh -c 'mountpoint -q "$0" || mount -t tracefs tracefs "$0"; exec "$@"' \
     /sys/kernel/tracing "$@"
-}
-
-# inject_faults FILTERSET ROUNDS FAULTS
-inject_faults() {
-  EAGLE_ROUNDS=$2 EAGLE_CLUSTERS=4 long --steps=tests --filterset="$1" | tee "$work/output"
-  # A cluster leaves out the faults that this machine cannot inject.
-  grep -qx " *$3 faults" "$work/output" || fail "the test did not count $3 faults"
 }
 
 # check_serves PROGRAM: it stores a key in the current folder, and stops without an error.
@@ -84,10 +75,11 @@ run_part() (
     tests) long --steps=tests --filterset="$others" ;;
     epoll | pmem) deploy/test.sh --all --steps="$1" ;;
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;
-    # Seven seeds each, one for each limit that a seed can draw. A round is one fault, and a group
-    # also loses a replica's disk after its last round.
-    group-faults) inject_faults "$group_faults" 140 147 ;;
-    cluster-faults) inject_faults "$cluster_faults" 84 84 ;;
+    # Four CPU hours, and at least the time after which all commands and marks must be reached.
+    swarm)
+      previous=$(deploy/previous-release.sh --optimized)
+      EAGLE_PREVIOUS_BIN=$previous deploy/swarm.sh $(($(nproc) < 8 ? 240 / $(nproc) : 30))
+      ;;
     failing-calls) EAGLE_ROUNDS=4 long --steps=tests --filterset="$failing_calls" ;;
     regressions)
       build_server

@@ -141,9 +141,9 @@ if [ -n "$all" ] && [ -z "$long" ]; then
 fi
 processes='(binary_id(eagle-tests::server) | binary_id(eagle-tests::peers))'
 # What the epoll backend could get wrong: sockets, wake-ups, and the files of a pool.
-epoll_part='test(/^(kill|large|lending|process|replicas|runtime|scrub|storage|tls)::/) - test(/clients_of_applications|memory_stays/)'
+epoll_part='test(/^(large|lending|process|replicas|runtime|scrub|storage|tls)::/) - test(/clients_of_applications|memory_stays/)'
 [ -z "$long" ] || epoll_part='not test(memcheck)'
-pmem_part='test(/^(cache|kill|restart|storage|transfers)::|no_name_or_limit/) - test(/under_sync_(always|no)|after_any_round|no_reason_to/)'
+pmem_part='test(/^(cache|restart|storage|transfers)::|no_name_or_limit/) - test(/after_any_round|no_reason_to/)'
 # The previous release does not know that mode, and a rewind needs ordinary files.
 [ -z "$long" ] || pmem_part='not test(/^(upgrade|migration::previous_release|vm)::|rew(i|ou)nd|checkers::|failing_calls::/)'
 

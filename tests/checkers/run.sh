@@ -23,7 +23,7 @@ rm -rf "$reports" && mkdir -p "$reports"
 
 # Concurrent clients on several shards, with crashes and replicas.
 sanitized_tests=(checkers::a_mixed_load lending::concurrent moves::moved_clients transfers::no_money
-  kill::nothing_acknowledged_is_lost_under_sync_always stalled_readers::)
+  stalled_readers::)
 random_tests=(consensus:: corruption:: crash:: durability:: formation:: holds::synced
   linearizability:: replica_link:: replication_stream:: socket_bytes:: dies_with_a no_fault_during
   slots_move_without_a_loss failover::power_loss)

@@ -13,15 +13,6 @@ use std::{fs::File, io, os::fd::AsRawFd as _, process::Command, thread};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// How a link works while it is degraded.
-#[derive(Clone, Copy, Debug)]
-pub enum LinkQuality {
-    /// It carries 32 KB a second.
-    Slow,
-    /// It drops packets of 1,024 bytes or more, as a path with a wrong MTU does.
-    SmallPacketsOnly,
-}
-
 /// A set of hosts on one virtual network.
 #[derive(Debug)]
 pub struct VirtualHosts {
@@ -110,10 +101,7 @@ impl VirtualHosts {
     }
 
     /// Drops or restores the traffic from the first host to the second.
-    ///
-    /// # Panics
-    /// If `ip` fails.
-    pub fn set_one_way_link(&self, [from, to]: [usize; 2], is_up: bool) {
+    fn set_one_way_link(&self, [from, to]: [usize; 2], is_up: bool) {
         // No host has this hardware address. Unlike `del`, `flush` allows that two overlapping cuts
         // restore the same link.
         let (action, rest) = match is_up {
@@ -122,30 +110,6 @@ impl VirtualHosts {
         };
         let args = format!("neighbour {action} {}{rest} dev eth0", self.address(to));
         run_in_namespace(&self.hosts[from], || ip(&args)).expect("a neighbour");
-    }
-
-    /// Degrades the traffic from some hosts to another. `None` restores all traffic to that host.
-    ///
-    /// # Panics
-    /// If `tc` fails.
-    pub fn degrade_links(&self, from: &[usize], to: usize, quality: Option<LinkQuality>) {
-        let tc = |action: &str, rest: &str| run("tc", &format!("{action} dev cable{to} {rest}"));
-        let filter = |rest: &str| tc("filter add", &format!("parent 1: protocol ip {rest}"));
-        let configure = || {
-            let Some(quality) = quality else { return tc("qdisc del", "root") };
-            // Only packets of the class 1:1 are queued.
-            tc("qdisc add", "root handle 1: htb")?;
-            tc("class add", "parent 1: classid 1:1 htb rate 256kbit")?;
-            if matches!(quality, LinkQuality::SmallPacketsOnly) {
-                tc("qdisc add", "parent 1:1 bfifo limit 1")?;
-                // The length of a packet is at offset 2 of its IP header.
-                filter("prio 1 u32 match u16 0 0xfc00 at 2 flowid 1:0")?;
-            }
-            from.iter().try_for_each(|host| {
-                filter(&format!("prio 2 u32 match ip src {} flowid 1:1", self.address(*host)))
-            })
-        };
-        run_in_namespace(&self.bridge, configure).expect("traffic control");
     }
 }
 

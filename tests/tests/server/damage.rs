@@ -12,7 +12,7 @@ use eagle_tests::{
 use crate::{
     backup::fixture::call,
     cluster_operation::replicate,
-    faults::network::{Connection, PATIENCE},
+    group_network::{Connection, PATIENCE},
 };
 
 /// Flips a bit of this text, wherever a pool has it.

@@ -7,7 +7,6 @@ mod commands;
 mod definitions;
 mod expiry;
 mod key_by_key;
-mod mixed_workload;
 mod open_slot;
 mod previous_release;
 mod search;

@@ -12,7 +12,7 @@ use eagle_tests::{
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::{
-    faults::network::{Connection, PATIENCE, info_field},
+    group_network::{Connection, PATIENCE, info_field},
     sandbox::RestrictedServer,
 };
 

@@ -9,7 +9,7 @@ use eagle_tests::{
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::{
-    faults::network::{Connection, PATIENCE, info_field, show, words},
+    group_network::{Connection, PATIENCE, info_field, show, words},
     sandbox::RestrictedServer,
 };
 

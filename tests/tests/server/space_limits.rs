@@ -4,7 +4,7 @@
 use eagle_tests::{mount::TmpfsMount, process::ServerProcess, wait::wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::faults::network::{Connection, PATIENCE, info_field, show, words};
+use crate::group_network::{Connection, PATIENCE, info_field, show, words};
 
 fn connect(server: &ServerProcess) -> Connection {
     Connection::open(server.address(), PATIENCE).expect("it listens")

@@ -19,7 +19,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{faults::network::Connection, restart::force_restart};
+use crate::{group_network::Connection, restart::force_restart};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The watchdog interval of the fake systemd.

@@ -36,7 +36,7 @@ use rustls::{
 };
 use tempfile::TempDir;
 
-use crate::faults::network::info_field;
+use crate::group_network::info_field;
 
 type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 

@@ -1,16 +1,9 @@
-//! Tests concurrent cross-shard transactions: no client sees a partial one.
+//! Tests transactions on several shards.
 
 use std::thread;
 
 use eagle_resp::RespValue;
-use eagle_tests::{process::ServerProcess, raw_client::RawClient, rounds};
-
-const ACCOUNTS: usize = 12;
-const START: i64 = 1000;
-
-fn account(number: usize) -> String {
-    format!("account:{number}")
-}
+use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient, rounds};
 
 /// Pipelines a transaction, reads all its replies and returns that of `EXEC`.
 fn transact(conn: &mut RawClient, requests: &[Vec<String>]) -> RespValue {
@@ -24,87 +17,6 @@ fn send(conn: &mut RawClient, requests: &[Vec<String>]) {
     let exec = [vec!["EXEC".to_owned()]];
     for args in multi.iter().chain(requests).chain(&exec) {
         conn.send(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
-    }
-}
-
-fn transfer(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
-    let (from, to, amount) =
-        (rng.usize(..ACCOUNTS), rng.usize(..ACCOUNTS), rng.u8(1..50).to_string());
-    vec![
-        vec!["DECRBY".into(), account(from), amount.clone()],
-        vec!["INCRBY".into(), account(to), amount],
-    ]
-}
-
-/// Runs a transfer as a script.
-fn transfer_by_script(conn: &mut RawClient, requests: &[Vec<String>]) -> RespValue {
-    const SCRIPT: &str =
-        "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])";
-    conn.call(&["EVAL", SCRIPT, "2", &requests[0][1], &requests[1][1], &requests[0][2]])
-}
-
-/// The sum of all accounts, read by a single command.
-fn total(conn: &mut RawClient) -> i64 {
-    let all: Vec<String> =
-        std::iter::once("MGET".to_owned()).chain((0..ACCOUNTS).map(account)).collect();
-    let reply = conn.call(&all.iter().map(String::as_str).collect::<Vec<_>>());
-    let RespValue::Array(balances) = reply else { panic!("balances: {reply:?}") };
-    let number = |value: &RespValue| match value {
-        RespValue::Bulk(bytes) => {
-            std::str::from_utf8(bytes).expect("digits").parse::<i64>().expect("a number")
-        }
-        other => panic!("a balance, not {other:?}"),
-    };
-    balances.iter().map(number).sum()
-}
-
-#[test]
-fn no_client_sees_a_partial_transfer() {
-    // Money moves between accounts on all shards by EXEC and by scripts, also from clients that
-    // disconnect before the reply. The total never changes.
-    for pool in ["none", "file"] {
-        let node = ServerProcess::eagledb(&[
-            "--shards",
-            "3",
-            "--pool",
-            pool,
-            "--busy-reply-threshold",
-            "3600000",
-        ]);
-        let address = node.address();
-        let mut conn = RawClient::connect(address);
-        for number in 0..ACCOUNTS {
-            conn.call(&["SET", &account(number), &START.to_string()]);
-        }
-        let sum = START * ACCOUNTS as i64;
-        thread::scope(|scope| {
-            let writers = [0, 1, 2].map(|seed| {
-                scope.spawn(move || {
-                    let (mut rng, mut conn) =
-                        (fastrand::Rng::with_seed(seed), RawClient::connect(address));
-                    for _ in 0..rounds(500, 5_000) {
-                        let requests = transfer(&mut rng);
-                        if rng.u8(0..20) == 0 {
-                            send(&mut conn, &requests);
-                            conn = RawClient::connect(address);
-                        } else if rng.u8(0..4) == 0 {
-                            let reply = transfer_by_script(&mut conn, &requests);
-                            assert!(matches!(reply, RespValue::Integer(_)), "{reply:?}");
-                        } else {
-                            let reply = transact(&mut conn, &requests);
-                            assert!(
-                                matches!(&reply, RespValue::Array(replies) if replies.len() == 2),
-                                "{reply:?}"
-                            );
-                        }
-                    }
-                })
-            });
-            while !writers.iter().all(|writer| writer.is_finished()) {
-                assert_eq!(total(&mut conn), sum);
-            }
-        });
-        assert_eq!(total(&mut conn), sum);
     }
 }
 
@@ -148,12 +60,13 @@ fn a_script_runs_after_any_number_of_commands_in_a_transaction() {
     let mut conn = RawClient::connect(node.address());
     for count in [100, 2100, 5000] {
         let mut requests: Vec<Vec<String>> =
-            (0..count).map(|number| vec!["INCR".into(), account(number % ACCOUNTS)]).collect();
+            (0..count).map(|number| vec!["INCR".into(), format!("key{}", number % 12)]).collect();
         requests.push(vec!["EVAL".into(), "return 7".into(), "0".into()]);
         let RespValue::Array(replies) = transact(&mut conn, &requests) else { panic!("replies") };
         assert_eq!((replies.len(), replies.last()), (count + 1, Some(&RespValue::Integer(7))));
     }
-    assert_eq!(total(&mut conn), 7200);
+    let get = |number| text(&conn.call(&["GET", &format!("key{number}")])).parse::<u32>();
+    assert_eq!((0..12).flat_map(get).sum::<u32>(), 7200);
 }
 
 #[test]

@@ -87,6 +87,8 @@ pub(crate) struct Deployment<'a> {
     /// The times before and after a snapshot that is yet to be audited.
     pub snapshot: Option<(u64, u64)>,
     pub has_short_timeout: bool,
+    /// The logins with a password that was revoked before.
+    pub revoked: Vec<Connection>,
     /// Whether a copy of the data folder is to be audited after this round.
     pub copies_folder: bool,
     /// Directives that an operator has added to all nodes for good.
@@ -154,6 +156,7 @@ impl<'a> Deployment<'a> {
             bursts: None,
             snapshot: None,
             has_short_timeout: false,
+            revoked: Vec::new(),
             copies_folder: false,
             added_config: Vec::new(),
         }
@@ -497,7 +500,10 @@ impl<'a> Deployment<'a> {
             if is_late { Err(failure) } else { Ok(Err(failure)) }
         })?;
         self.trace("all are ready");
-        Ok(())
+        self.wait_until("a revoked login stays", |it| {
+            it.revoked.retain_mut(|login| login.call("PING").is_some());
+            it.revoked.is_empty()
+        })
     }
 
     /// Waits until the loss of any one node can be survived.

@@ -97,7 +97,9 @@ fn rename_folder(it: &mut Deployment<'_>) -> Checked {
     it.await_burst();
     fs::rename(&dir, &other).expect("a writable folder");
     it.sleep(&[0, 50, 1200]);
-    end(it, victim)?;
+    it.await_burst();
+    // The server may have created the folder again. A stop would wait for its last snapshot.
+    it.kill(victim)?;
     let _ = fs::remove_dir_all(&dir);
     fs::rename(other, dir).expect("a writable folder");
     it.start(victim);

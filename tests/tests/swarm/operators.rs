@@ -74,26 +74,33 @@ pub(crate) fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, u
     Ok(())
 }
 
-/// Once a new password is acknowledged, the old one neither writes nor reads a later write.
+/// Once a password is revoked, a login with it neither writes nor reads a later write. It ends when
+/// its node has caught up.
 fn change_password(it: &mut Deployment<'_>) -> Checked {
-    let [old, new] = [(); 2].map(|()| format!("p{}", it.rng.u32(..)));
-    for password in [&old, &new] {
-        let victim = it.victim();
-        if !it.succeeds(victim, &format!("ACL SETUSER guest reset on >{password} ~guest +@all")) {
-            return Ok(());
-        }
-        if *password == old && it.recipe.has("lasting-cut") && it.round.permits.contains(&Outage) {
-            faults::cut_off(it);
-        }
+    let (old, later) = (format!("p{}", it.rng.u32(..)), it.rng.u32(..).to_string());
+    let (user, revocation) = match it.recipe.has("password") && it.rng.bool() {
+        true => ("default", format!("CONFIG SET requirepass {PASSWORD}")),
+        false => ("guest", "ACL SETUSER guest resetpass".into()),
+    };
+    let [first, second] = [(); 2].map(|()| it.victim());
+    if !it.succeeds(first, &format!("ACL SETUSER {user} on >{old} ~* +@all")) {
+        return Ok(());
     }
-    it.all().for_each(|index| drop(it.ask(index, &format!("SET guest {new}"))));
+    if it.recipe.has("lasting-cut") && it.round.permits.contains(&Outage) {
+        faults::cut_off(it);
+    }
+    if !it.succeeds(second, &revocation) {
+        return Ok(());
+    }
+    it.all().for_each(|index| drop(it.ask(index, &format!("SET guest {later}"))));
     for index in it.all() {
         let Some(mut guest) = Connection::open(it.node(index).port, 2) else { continue };
-        let lines = [&format!("AUTH guest {old}"), "GET guest", "SET guest 1"];
+        let lines = [&format!("AUTH {user} {old}"), "GET guest", "SET guest 1"];
         let replies = lines.map(|line| guest.call(line).as_ref().map(text).unwrap_or_default());
-        if replies[0] == "OK" && (replies[1] == new || replies[2] == "OK") {
+        if replies[0] == "OK" && (replies[1] == later || replies[2] == "OK") {
             return Err(format!("a revoked password works: {replies:?} on n{index}"));
         }
+        it.revoked.extend((replies[0] == "OK").then_some(guest));
     }
     Ok(())
 }

@@ -2,11 +2,10 @@
 
 use super::errors::{DetectingTest, SourceMutation};
 
-const GROUP_FAULTS: DetectingTest = DetectingTest {
-    file: "tests/tests/server/failover_group/mixed.rs",
+const PASSWORD_CHANGE: DetectingTest = DetectingTest {
+    file: "tests/tests/server/failover_group/admission.rs",
     target: "--test server",
-    name: "failover_group::mixed::\
-           mixed_faults_lose_no_write_tear_no_transaction_and_give_no_stale_read",
+    name: "failover_group::admission::a_replica_without_a_change_of_users_gets_no_later_write",
 };
 const COMMAND_TABLE: DetectingTest = DetectingTest {
     file: "tests/tests/model/paths/rights.rs",
@@ -21,14 +20,14 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-node/src/config/set.rs",
         original: "self.cluster.shares_users()",
         mutated: "false",
-        found_by: GROUP_FAULTS,
+        found_by: PASSWORD_CHANGE,
     },
     SourceMutation {
         name: "a login from before a node has caught up is not verified again",
         file: "eagle-node/src/acl/login.rs",
         original: "login.is_accepted_by(current)",
         mutated: "true",
-        found_by: GROUP_FAULTS,
+        found_by: PASSWORD_CHANGE,
     },
     SourceMutation {
         name: "the check of a new index has another parser than its command",

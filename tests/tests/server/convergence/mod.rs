@@ -2,12 +2,11 @@
 //! breaks its link.
 //!
 //! The randomized tests here draw from the whole command table ([`workload`]), while replicas lag
-//! past expiries, full syncs start and slots migrate. After each burst and after a promotion, all
+//! past expiries and full syncs start. After each burst and after a promotion, all
 //! servers must have the same visible data ([`state`]). A diverged replica would repair itself with
 //! a full sync, so full syncs are counted too.
 
 mod cases;
-mod limits;
 mod parallel;
 pub(crate) mod state;
 pub(crate) mod workload;
@@ -18,9 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{CLUSTER_TIMEOUT, TestCluster, text},
+    cluster::{CLUSTER_TIMEOUT, text},
     first_seeds, oracles,
     process::ServerProcess,
     raw_client::RawClient,
@@ -28,7 +26,6 @@ use eagle_tests::{
 };
 
 use self::workload::{SHORT_TTL_MS, WriteWorkload};
-use crate::backup::fixture::{TestStore, await_state, await_upload};
 
 /// Commands in a burst.
 const COMMANDS: usize = 160;
@@ -244,34 +241,6 @@ fn replicas_converge_with_their_primary() {
 }
 
 #[test]
-#[ignore = "long: restores after each burst"]
-fn a_backup_restores_every_command() {
-    // The import replays the stream after the short TTLs have expired. The first seed continues
-    // until every command has succeeded. The others take snapshots meanwhile.
-    let sink = eagledb(1, "none");
-    for seed in first_seeds(1, 0..3) {
-        let (store, interval) = (TestStore::new(), if seed == 0 { "86400" } else { "1" });
-        let primary = ServerProcess::eagledb(&[
-            "--backup-url",
-            &store.url,
-            "--backup-snapshot-interval",
-            interval,
-        ]);
-        await_state(primary.address(), "ok");
-        let mut workload = WriteWorkload::new(seed, sink.port(), |_| true);
-        let mut conn = RawClient::connect(primary.address());
-        for bursts_left in (0..workload.groups().len()).rev() {
-            workload.run_burst(&mut conn, COMMANDS);
-            if seed == 0 && bursts_left == 0 {
-                workload.run_remaining(&mut conn);
-            }
-            await_upload(primary.address());
-            assert_same(&primary, &store.restore(""), &workload, seed);
-        }
-    }
-}
-
-#[test]
 #[ignore = "needs Redis"]
 fn replicas_of_redis_converge_with_its_own_replica() {
     // Redis 8.8 propagates many commands verbatim, and some effects not at all, such as the
@@ -297,112 +266,5 @@ fn replicas_of_redis_converge_with_its_own_replica() {
             assert_same(&reference, &last, &workload, seed);
             assert_full_syncs(&primary, &replica, 2, seed);
         }
-    }
-}
-
-/// Two primaries, nodes 0 and 1. Nodes 2 and 3 are their replicas.
-fn two_groups() -> TestCluster {
-    // Replies do not wait for replicas, so that these can lag.
-    let cluster = TestCluster::start(4, &["--pool", "none", "--cluster-wait-for-replicas", "no"]);
-    let node = |node: usize| &cluster.nodes[node].process;
-    let ok =
-        |at: usize, line: &str| wait_until(node(at), line, || send_command(node(at), line) == "OK");
-    (1..4).for_each(|at| cluster.meet(at, 0));
-    ok(0, "CLUSTER ADDSLOTSRANGE 0 8191");
-    ok(1, "CLUSTER ADDSLOTSRANGE 8192 16383");
-    for primary in 0..2 {
-        ok(primary + 2, &format!("CLUSTER REPLICATE {}", cluster.id(primary)));
-        catch_up(node(primary), node(primary + 2));
-    }
-    cluster
-}
-
-/// The node among `nodes` that serves the keys of the workload.
-fn find_owner(cluster: &TestCluster, nodes: [usize; 2], workload: &WriteWorkload) -> usize {
-    let mut owner = None;
-    wait_until(&cluster.nodes[0].process, "the slot has an owner", || {
-        let probe = |node: &usize| {
-            let reply =
-                send_command(&cluster.nodes[*node].process, &format!("EXISTS {}", workload.tag));
-            reply == "0" || reply.starts_with("ASK")
-        };
-        owner = nodes.into_iter().find(probe);
-        owner.is_some()
-    });
-    owner.expect("it was found")
-}
-
-/// Migrates a slot to the other primary, atomically or key by key.
-fn migrate_slot(cluster: &TestCluster, slot: SlotId, from: usize, is_atomic: bool) {
-    let (source, ids) = (&cluster.nodes[from].process, [cluster.id(0), cluster.id(1)]);
-    if !is_atomic {
-        return wait_until(source, "the slot moves", || cluster.move_slot(&ids, slot, 1).is_some());
-    }
-    let (slot, target) = (slot.get(), &ids[1 - from]);
-    let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {target}");
-    wait_until(source, "the migration begins", || send_command(source, &line) == "OK");
-    wait_until(source, "the migration succeeds", || {
-        let all = send_command(source, "CLUSTER GETSLOTMIGRATIONS");
-        let newest = all.split(" state ").nth(1).unwrap_or_default();
-        assert!(!newest.starts_with("failed"), "{all}\n{}", source.log());
-        newest.starts_with("success")
-    });
-}
-
-/// A slot migrates under writes. Meanwhile a replica lags, or restarts empty.
-fn run_cluster_round(cluster: &mut TestCluster, workload: &mut WriteWorkload, seed: u64) {
-    // The replicas count them, because a primary also counts each attempt of an atomic migration.
-    let count_full_syncs = |replica: &ServerProcess| counter(replica, "eagle_link_copies");
-    let mut full_syncs = [2, 3].map(|node| count_full_syncs(&cluster.nodes[node].process));
-    workload.tag = format!("{{{}}}", workload.rng.u8(..2));
-    let (owner, victim) = (find_owner(cluster, [0, 1], workload), workload.rng.usize(2..4));
-    with_lag(&cluster.nodes[owner + 2].process, || {
-        (0..3).for_each(|_| workload.run_burst(&mut cluster.connect(owner), COMMANDS / 2));
-    });
-    if workload.rng.u8(..3) == 0 {
-        cluster.nodes[victim].restart("KILL");
-        full_syncs[victim - 2] = 1;
-    }
-    let (slot, is_atomic) = (SlotId::of(workload.tag.as_bytes()), workload.rng.bool());
-    let cluster = &*cluster;
-    thread::scope(|scope| {
-        scope.spawn(|| migrate_slot(cluster, slot, owner, is_atomic));
-        for _ in 0..3 {
-            let owner = find_owner(cluster, [0, 1], workload);
-            workload.run_burst(&mut cluster.connect(owner), COMMANDS / 2);
-        }
-    });
-    for (group, most) in full_syncs.into_iter().enumerate() {
-        let [primary, replica] = [group, group + 2].map(|node| &cluster.nodes[node].process);
-        catch_up(primary, replica);
-        assert_same(primary, replica, workload, seed);
-        assert!(count_full_syncs(replica) <= most, "EAGLE_SEED={seed}: {}", replica.log());
-    }
-}
-
-#[test]
-fn cluster_replicas_converge_with_their_primaries() {
-    // Slots migrate with both methods. In the end the replicas take over and get more writes.
-    let sink = eagledb(1, "none");
-    let mut cluster = two_groups();
-    // A flush would cancel a migration.
-    let mut workload = WriteWorkload::new(0, sink.port(), |spec| !spec.name.starts_with("flush"));
-    workload.has_rare_forms = true;
-    let mut last_seed = 0;
-    for seed in first_seeds(8, 0..20) {
-        (workload.rng, last_seed) = (fastrand::Rng::with_seed(seed), seed);
-        run_cluster_round(&mut cluster, &mut workload, seed);
-    }
-    for group in 0..2 {
-        let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
-        cluster.fail_over(group + 2);
-        catch_up(new, old);
-    }
-    let owner = find_owner(&cluster, [2, 3], &workload);
-    workload.run_burst(&mut cluster.connect(owner), COMMANDS);
-    for group in 0..2 {
-        let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
-        catch_up(new, old);
-        assert_same(new, old, &workload, last_seed);
     }
 }

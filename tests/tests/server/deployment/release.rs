@@ -95,7 +95,7 @@ fn the_qualification_counts_one_commit_and_repeats_no_failure() {
     check("epoll", "echo skipped: a", "epoll incomplete");
     check("epoll", "true", " 2 of ");
     check("pmem", "deploy/qualify.sh source", "another run is qualifying this commit");
-    check("group-faults", "echo 139 faults", "group-faults FAILED");
+
     git(commit);
     check("--summary", "", " 0 of ");
 }

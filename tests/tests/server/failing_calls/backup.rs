@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     backup::{fixture::next_ms, transfers::memory_bucket},
-    faults::network::info_field,
+    group_network::info_field,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-pub(super) use crate::faults::network::{Connection, GroupNetwork, PATIENCE, show, words};
+pub(super) use crate::group_network::{Connection, GroupNetwork, PATIENCE, show, words};
 
 /// The shortest `cluster-node-timeout`. On a busy machine it causes failovers at any time.
 pub(super) const SHORT_TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "1000"];

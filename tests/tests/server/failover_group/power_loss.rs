@@ -4,7 +4,7 @@
 use std::fs;
 
 use super::fixture::{LONG_TIMEOUT, TestGroup};
-use crate::{damage::flip_bit, faults::network::info_field};
+use crate::{damage::flip_bit, group_network::info_field};
 
 /// A group with a synced key, whose nodes were killed at the same moment. Returns its replicas.
 fn killed_group() -> (TestGroup, [usize; 2]) {

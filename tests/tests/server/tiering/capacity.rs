@@ -20,7 +20,7 @@ use eagle_tests::{
 };
 
 use super::{TieredServer, assert_no_stalls, info_field, write_all};
-use crate::faults::network;
+use crate::group_network;
 
 const MAXMEMORY: u64 = 32 << 20;
 const VALUE_BYTES: usize = 16 << 10;
@@ -233,7 +233,7 @@ fn ten_times_the_memory_is_held_with_epoll() {
 /// The overhead without the buffers of connections, which grow while replies are queued.
 fn index_bytes(conn: &mut RawClient) -> usize {
     let info = text(&conn.call(&["INFO", "memory"]));
-    let bytes = |name| network::info_field(&info, name).parse::<usize>().expect("a number");
+    let bytes = |name| group_network::info_field(&info, name).parse::<usize>().expect("a number");
     bytes("used_memory_overhead") - bytes("mem_clients_normal")
 }
 

@@ -14,7 +14,7 @@ use eagle_tests::{
 };
 
 use super::{TestAuthority, TlsStream, connect, expect_bytes, expect_reply, text};
-use crate::faults::network::info_field;
+use crate::group_network::info_field;
 
 const OPTIONS: [&str; 4] = ["--tls-auth-clients", "no", "--shards", "1"];
 

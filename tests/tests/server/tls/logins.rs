@@ -18,7 +18,7 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
 use rustls::{ClientConfig, HandshakeKind};
 
 use super::{TestAuthority, TlsStream, connect, text};
-use crate::{discovery::call, faults::network::info_field};
+use crate::{discovery::call, group_network::info_field};
 
 const NO_LOGIN: &str = "-NOAUTH Authentication required.";
 

@@ -15,7 +15,7 @@ use super::fixture::{
 };
 use crate::{
     backup::fixture::{TestStore, await_state, await_upload, call},
-    faults::network::info_field,
+    group_network::info_field,
 };
 
 const NEWEST: FeatureVersion = FeatureVersion::NEWEST;

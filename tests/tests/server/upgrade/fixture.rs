@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::{
     convergence::workload::WriteWorkload,
-    faults::network::{GroupNetwork, PATIENCE, info_field, words},
+    group_network::{GroupNetwork, PATIENCE, info_field, words},
 };
 
 /// The feature version before the newest.

@@ -24,7 +24,7 @@ use crate::{
         state::{self, VisibleData},
         workload::{DATABASES, WriteWorkload},
     },
-    faults::network::{GroupNetwork, PATIENCE},
+    group_network::{GroupNetwork, PATIENCE},
 };
 
 /// The sets of the steady writer. `FT.DROPINDEX` of the random writes would delete hashes.

@@ -10,13 +10,8 @@ use std::{
 
 use eagle_resp::RespValue;
 use eagle_tests::{
-    clock::TestClock,
-    cluster::text,
-    hosts::{LinkQuality, VirtualHosts},
-    ports::free_port,
-    process::ServerProcess,
-    raw_client::encode,
-    volume::TestVolume,
+    clock::TestClock, cluster::text, hosts::VirtualHosts, ports::free_port, process::ServerProcess,
+    raw_client::encode, volume::TestVolume,
 };
 use tempfile::TempDir;
 
@@ -109,18 +104,6 @@ pub(crate) fn info_field<'i>(info: &'i str, name: &str) -> &'i str {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
 }
 
-/// A fault of the links between a node and the other nodes. Clients still reach it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LinkFault {
-    CutAll,
-    /// Only the link to the next node is cut.
-    CutOne,
-    DropOutbound,
-    DropInbound,
-    SlowInbound,
-    DropLargeInbound,
-}
-
 /// The nodes' addresses, and the network in which clients reach them from its last host.
 #[derive(Clone)]
 pub(crate) struct GroupNetwork {
@@ -181,24 +164,6 @@ impl GroupNetwork {
             self.clocks.get(node).into_iter().flat_map(TestClock::variables).collect();
         let start = || ServerProcess::start_at(binary, dir, address.port(), &clock, &args);
         self.on_host(node, || volume.map_or_else(start, |volume| volume.run(start)))
-    }
-
-    /// Begins or ends a fault of a node's links.
-    pub(crate) fn set_fault(&self, node: usize, fault: LinkFault, is_active: bool) {
-        let (hosts, count) = (self.hosts.as_ref().expect("a long run"), self.nodes.len());
-        let others: Vec<usize> = (1..count).map(|distance| (node + distance) % count).collect();
-        let degrade = |quality| hosts.degrade_links(&others, node, is_active.then_some(quality));
-        let cut = |link| hosts.set_one_way_link(link, !is_active);
-        match fault {
-            LinkFault::CutAll => {
-                others.iter().for_each(|to| hosts.set_link([node, *to], !is_active));
-            }
-            LinkFault::CutOne => hosts.set_link([node, others[0]], !is_active),
-            LinkFault::DropOutbound => others.iter().for_each(|to| cut([node, *to])),
-            LinkFault::DropInbound => others.iter().for_each(|from| cut([*from, node])),
-            LinkFault::SlowInbound => degrade(LinkQuality::Slow),
-            LinkFault::DropLargeInbound => degrade(LinkQuality::SmallPacketsOnly),
-        }
     }
 
     pub(crate) fn connect(&self, node: usize, timeout: Duration) -> Option<Connection> {
