@@ -153,9 +153,9 @@ impl Acl {
         self.late_changes = self.late_changes.with(outdated_since_us);
     }
 
-    /// Whether a change of any user since `before` may have been acknowledged before a login.
-    pub(crate) fn has_late_change(&self, before: &Self, login: LoginRecord) -> bool {
-        self.late_changes.concern_login(before.late_changes, login.at_us)
+    /// Whether a change of any user since `before` may have been acknowledged before this time.
+    pub(crate) fn has_late_change(&self, before: &Self, at_us: u64) -> bool {
+        self.late_changes.concern_login(before.late_changes, at_us)
     }
 
     /// Sets whether all users are provisional.

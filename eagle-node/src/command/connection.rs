@@ -132,6 +132,10 @@ fn authenticate(
     if let Err(error) = login {
         let actor = AuditActor::of_peer(&session.peer).with_client(session.id, session.db.0);
         error.audit(&actor.with_claimed_user(user, &config.acl), &call.spec.name.to_uppercase());
+        // It takes a place that is reserved for nodes.
+        if call.session.is_protected() {
+            call.session.close_after_replies();
+        }
     }
     match login {
         Ok(known) => {

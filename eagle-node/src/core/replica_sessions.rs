@@ -49,7 +49,7 @@ impl Core {
             PeerAddr::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
             _ => String::new(),
         };
-        let user = session.user.name().to_vec();
+        let user = Some(session.user.clone());
         let info = session.handshake();
         (info.is_attached, info.peer_ip, info.user) = (true, peer_ip, user);
         let handshake = info.clone();

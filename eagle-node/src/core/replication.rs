@@ -11,6 +11,7 @@ use std::sync::Arc;
 use eagle_shard::{spec::DataType, types::TYPES};
 
 use crate::{
+    acl::AclUser,
     origin::ConnId,
     release::FeatureVersion,
     shared::replication::data_set::DataSetId,
@@ -36,8 +37,8 @@ pub struct ReplicaHandshake {
     pub has_sent_port: bool,
     /// The address of its connection.
     pub peer_ip: String,
-    /// The user that it is authenticated as.
-    pub user: Vec<u8>,
+    /// The user that it is authenticated as, once it is attached.
+    pub user: Option<Arc<AclUser>>,
     /// It is an EagleDB (`capa eagledb`).
     pub is_eagledb: bool,
     /// The registered types that it has announced, as a bit for each.

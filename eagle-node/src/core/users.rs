@@ -32,19 +32,22 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     for session in core.sessions.all.connections_mut() {
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         let must_reconnect = must_reconnect(session, &core.config, before);
-        if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
+        let is_author = session.activity.last_command.is_some_and(changes_acl);
+        if session.is_in_transaction() && !is_author {
             session.access.is_user_stale = true;
             session.access.must_reconnect |= must_reconnect;
             // What others do reaches it meanwhile, for as long as its script runs.
-            let listens = session.is_subscriber() || has_feed(session);
-            if listens && (must_reconnect || !session.would_stay_connected(&acl)) {
+            let is_author = session.transaction.as_ref().is_some_and(|it| it.changes_users);
+            if has_feed(session)
+                && !is_author
+                && (must_reconnect || !session.would_stay_connected(&acl))
+            {
                 to_close.push((session.conn, false));
             }
         } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() || must_reconnect
         {
-            let is_executing =
-                session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
-            to_close.push((session.conn, is_executing));
+            // Another command that is still waiting might read what is written after this change.
+            to_close.push((session.conn, is_author && session.stop_reason == StopReason::Barrier));
         }
     }
     for (conn, after_replies) in to_close {
@@ -55,19 +58,19 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
 }
 
-/// Whether it gets what other clients do, and no permission is checked for that any more.
+/// Whether it gets what other clients do, by a command that it has sent earlier.
 fn has_feed(session: &Session) -> bool {
-    session.is_monitor()
+    session.is_subscriber()
+        || session.is_monitor()
         || session.tracking.is_some()
         || session.is_replica() && session.user.name() != acl::NODE_USER
 }
 
-/// Whether a session has started something that the changes since `before` might have refused, had
-/// the node known them in time. It may have logged in as another user since.
+/// Whether a session may have started something that the changes since `before` would have refused,
+/// had the node known them in time. It may have logged in as another user since.
 pub(super) fn must_reconnect(session: &Session, config: &Config, before: &acl::Acl) -> bool {
     has_missed_certificate_user(session, config, before)
-        || has_feed(session)
-            && session.login_record().is_some_and(|login| config.acl.has_late_change(before, login))
+        || has_feed(session) && config.acl.has_late_change(before, session.activity.active_us)
 }
 
 /// Whether a client's certificate names another user, which the node has just learned of and should

@@ -347,11 +347,16 @@ fn protected_mode_refuses_clients_but_no_member() {
     assert_eq!(call("ACL SETUSER default nopass"), "OK");
     assert_eq!(call("CLIENT KILL TYPE replica"), "Integer(1)");
     assert_eq!(call("SET key value"), "OK");
-    for request in [&["PING"][..], &["AUTH", "default", "pw"], &["HELLO", "3"], &["RESET"]] {
+    for (request, error) in [
+        (&["PING"][..], "DENIED"),
+        (&["AUTH", "default", "pw"], "DENIED"),
+        (&["HELLO", "3"], "DENIED"),
+        (&["AUTH", "cluster node", "pw"], "WRONGPASS"),
+    ] {
         let address = format!("{own}:{PORT}").parse().expect("an address");
         let mut client = hosts.run_on(0, || RawClient::connect(address));
-        assert!(text(&client.call(&["AUTH", "cluster node", "pw"])).starts_with("WRONGPASS"));
-        assert!(text(&client.call(request)).starts_with("DENIED"), "{request:?}");
+
+        assert!(text(&client.call(request)).starts_with(error), "{request:?}");
         assert!(client.reply().is_err());
     }
 }

@@ -304,8 +304,11 @@ impl BusAdmission {
         {
             return Ok(PeerAccess::Full);
         }
-        let is_valid =
-            |login: &PlainLogin| config.acl.accepts_cluster_admin(&login.user, &login.password.0);
+        // An open default user accepts any password, which then proves nothing.
+        let is_valid = |login: &PlainLogin| {
+            config.acl.accepts_cluster_admin(&login.user, &login.password.0)
+                && !(login.user == DEFAULT_USER && config.acl.has_anonymous_cluster_admin())
+        };
         if !peer.login.as_ref().is_some_and(is_valid) {
             if !config.acl.has_anonymous_cluster_admin() {
                 return Err(PeerRefusal::Password);
@@ -443,6 +446,18 @@ mod tests {
     fn peer(node: u8, seed: Option<u8>) -> PeerCredentials {
         let key = seed.map(|seed| key(seed).public_key());
         PeerCredentials { node: Some(id(node)), key, ..PeerCredentials::default() }
+    }
+
+    #[test]
+    fn an_open_default_user_admits_no_other_host_for_any_password() {
+        let admission = BusAdmission::new(|| Arc::new(Config::default()), || true);
+        let login =
+            PlainLogin { user: DEFAULT_USER.to_vec(), password: SecretBytes(b"old".to_vec()) };
+        let peer = PeerCredentials { login: Some(login), ..PeerCredentials::default() };
+        assert!(matches!(
+            admission.access_of(&peer, Instant::now()),
+            Err(PeerRefusal::ProtectedMode)
+        ));
     }
 
     #[test]

@@ -424,7 +424,7 @@ impl Session {
         }
     }
 
-    pub(crate) fn login_record(&self) -> Option<LoginRecord> {
+    fn login_record(&self) -> Option<LoginRecord> {
         let implicit = || LoginRecord::new(b"", self.activity.created_us);
         let is_logged_in = self.access.auth_state == AuthState::Authenticated;
         is_logged_in.then(|| self.access.login.as_deref().copied().unwrap_or_else(implicit))

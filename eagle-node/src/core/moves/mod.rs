@@ -24,7 +24,7 @@
 pub(crate) mod pins;
 pub mod steering;
 
-use std::any::Any;
+use std::{any::Any, sync::Arc};
 
 use eagle_pmem::LogPosition;
 use eagle_shard::memory::reservation::MemoryCounter;
@@ -120,6 +120,8 @@ struct Arrival {
     tracking: Option<Box<ClientTracking>>,
     /// The version of the configuration that its user is from.
     config_version: u64,
+    /// The users of that version.
+    acl: Arc<Acl>,
     script_counts: Vec<u64>,
 }
 
@@ -315,7 +317,8 @@ fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSo
     session.socket.is_read_paused = false;
     let (session, config_version) = (session.with_script(()), core.config_version);
     let script_counts = core.sessions.moves.script_counts.clone();
-    Arrival { session, socket, subscriptions, tracking, config_version, script_counts }
+    let acl = Arc::clone(&core.config.acl);
+    Arrival { session, socket, subscriptions, tracking, config_version, acl, script_counts }
 }
 
 /// Adds the sessions in a core's mailbox to its table. They receive push messages from now on.
@@ -343,7 +346,7 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     // If this core is behind instead, it refreshes the user with all others.
     let has_missed_change = arrival.config_version < core.config_version;
     if has_missed_change
-        && (must_reconnect(&session, &core.config, &Acl::default())
+        && (must_reconnect(&session, &core.config, &arrival.acl)
             || !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions()))
     {
         session.close_state = CloseState::Immediate;

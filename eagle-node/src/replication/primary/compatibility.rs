@@ -119,7 +119,7 @@ impl CompatibilityCheck {
             tls_connect,
             // Not the announced address: a replica must not direct this server elsewhere.
             address: format!("{} {}", announced.peer_ip, announced.port),
-            user: announced.user.clone(),
+            user: announced.user.as_ref().map(|user| user.name().to_vec()).unwrap_or_default(),
             announced: announced
                 .eagledb_types()
                 .map(|types| types.map(ModuleSet::from).chain([ModuleSet::SEARCH]).collect()),

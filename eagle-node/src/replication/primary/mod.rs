@@ -42,6 +42,7 @@ mod retention;
 mod rewind;
 mod saved_backlog;
 mod spill;
+mod users;
 mod wait_requests;
 
 use std::{
@@ -79,7 +80,6 @@ use crate::{
     engine::replication::{StreamBatch, StreamEvent},
     import::files::unix_ms,
     origin::CoreId,
-    replication::user_barrier,
     shared::{
         SharedState,
         replication::{
@@ -183,6 +183,8 @@ pub struct ReplicationSource {
     last_write_offset: u64,
     /// The version of the shared users that this node has last announced in its stream.
     announced_users: u64,
+    /// The version against which it has last checked the users of its links.
+    checked_users: u64,
     /// The database selected at the end of a relayed stream.
     selected_db: u64,
     wait_requests: WaitRequests,
@@ -244,6 +246,7 @@ impl ReplicationSource {
             last_command_offset: 0,
             last_write_offset: 0,
             announced_users: 0,
+            checked_users: 0,
             selected_db: 0,
             wait_requests: WaitRequests::default(),
             is_active: false,
@@ -299,6 +302,7 @@ impl ReplicationSource {
     /// Handles a message.
     pub fn handle_event(&mut self, event: ReplEvent, now: Instant) {
         self.now = now;
+        self.drop_revoked_links();
         match event {
             ReplEvent::Batch(stream) => {
                 if !stream.bytes.is_empty() {
@@ -447,15 +451,6 @@ impl ReplicationSource {
         if self.is_active && !self.is_relayed && !self.links.is_empty() {
             self.backlog.append(&encode(&[b"REPLCONF", b"GETACK", b"*"]));
             self.publish_offset();
-        }
-    }
-
-    /// Puts the version of the shared users into the stream, if that has changed.
-    fn announce_users(&mut self) {
-        let version = self.shared.cluster.users_version();
-        if version != self.announced_users && self.is_active && !self.is_relayed {
-            self.backlog.append(&user_barrier::encode_barrier(version));
-            self.announced_users = version;
         }
     }
 

@@ -437,10 +437,20 @@ impl PrimaryLink {
 
     fn load_full_sync(&mut self, offset: u64) -> Result<(), LinkError> {
         let LinkContext { shared, clock, .. } = &self.context;
-        let wait = UserWait { version: None, start_us: clock.mono_us() };
+        let (wait, mut has_reported) =
+            (UserWait { version: None, start_us: clock.mono_us() }, false);
         while let Some(pause) = wait.poll(&shared.cluster, clock.mono_us()) {
             if self.is_stopped() {
                 return Err(ConnectionError::Stopped.into());
+            }
+            if clock.mono_us() > wait.start_us + UserWait::LINK_TIMEOUT_US && !has_reported {
+                has_reported = true;
+                tracing::warn!(
+                    "The full sync from {} waits: {}",
+                    self.primary,
+                    LinkError::UsersBehind
+                );
+                shared.primary_link.mark_down(&LinkError::UsersBehind.to_string(), unix_ms());
             }
             thread::park_timeout(pause);
         }
