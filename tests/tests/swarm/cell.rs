@@ -54,9 +54,13 @@ impl Cell {
         });
         let keys = keys.collect();
         themes.extend(extras.into_iter().filter(|_| first.create.is_some()));
-        // The model is slow to repeat changes of definitions.
-        let rounds =
-            if themes.iter().all(|theme| theme.cell_reads.is_empty()) { rng.usize(..3) } else { 0 };
+        // The model repeats a cell's whole history, which is slow for changes of definitions.
+        let may_last = themes.iter().all(|theme| theme.cell_reads.is_empty());
+        let rounds = if may_last && (recipe.has("expiry") || rng.u8(..3) == 0) {
+            rng.usize(..3).min(1) + usize::from(recipe.has("light-load"))
+        } else {
+            0
+        };
         Self {
             id,
             name,

@@ -12,6 +12,7 @@ use crate::{
     connection::{PASSWORD, loopback},
     history::OperationRecord,
     operation::{Words, encode_all, now, words},
+    recipe::Recipe,
     replies, statistics,
 };
 
@@ -51,20 +52,17 @@ pub(crate) struct Client {
     input: Vec<u8>,
 }
 
-const GREETING_REPLIES: usize = 3;
+const GREETING_REPLIES: usize = 4;
 
 impl Client {
-    /// With `needs_primary`, it closes at once on a replica, whose reads may be stale.
-    pub(crate) fn connect(
-        number: u32,
-        node: usize,
-        port: u16,
-        protocol: u8,
-        needs_primary: bool,
-    ) -> Option<Self> {
+    /// Outside a cluster, it closes at once on a replica, whose reads may be stale.
+    pub(crate) fn connect(number: u32, node: usize, port: u16, recipe: &Recipe) -> Option<Self> {
         let mut stream = TcpStream::connect(loopback(port)).ok()?;
-        let hello = format!("HELLO {protocol} AUTH app {PASSWORD}");
-        stream.write_all(&encode_all(&[&hello, "CLIENT ID", "ROLE"].map(words))).ok()?;
+        let hello = format!("HELLO {} AUTH app {PASSWORD}", recipe.protocol());
+        let durability = ["PING", "CLIENT DURABILITY always", "CLIENT DURABILITY no"];
+        let option =
+            durability[if recipe.has("client-durability") { number as usize % 3 } else { 0 }];
+        stream.write_all(&encode_all(&[&hello, option, "CLIENT ID", "ROLE"].map(words))).ok()?;
         stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true)).ok()?;
         Some(Self {
             number,
@@ -75,7 +73,7 @@ impl Client {
             departure: None,
             was_served: false,
             greeting: Vec::new(),
-            needs_primary,
+            needs_primary: !recipe.is_cluster(),
             pending: VecDeque::new(),
             output: Vec::new(),
             input: Vec::new(),
@@ -146,7 +144,7 @@ impl Client {
     fn receive(&mut self, reply: RespValue, ended: &mut Vec<OperationRecord>) {
         if self.greeting.len() < GREETING_REPLIES {
             self.greeting.push(reply);
-            let [_, id, role] = &self.greeting[..] else { return };
+            let [_, _, id, role] = &self.greeting[..] else { return };
             let is_primary = replies::parts(role)[0] == RespValue::Bulk("master".into());
             match id {
                 RespValue::Integer(id) if is_primary || !self.needs_primary => self.id = Some(*id),

@@ -204,7 +204,9 @@ impl CommandMix {
             let count = syntaxes.len() + templates.len();
             // Most cells prefer a few commands, because races need the same ones again and again.
             let favorites = [3, 5, 10, 0][cell.weight_seed as usize % 4];
+            let prefers_templates = !templates.is_empty() && cell.weight_seed.is_multiple_of(3);
             let choice = match favorites > 0 && rng.u8(..5) > 0 {
+                true if prefers_templates => rng.usize(syntaxes.len()..count),
                 true => Rng::with_seed(cell.weight_seed + rng.u64(..favorites)).usize(..count),
                 false => rng.usize(..count),
             };
@@ -234,6 +236,8 @@ impl CommandMix {
             command.spec.writes() && (syntax.contains("seconds") || syntax.contains("period"));
         // Valkey, and so EagleDB, takes a start without an end.
         let is_extension = lists("bitcount", command.spec.name) && command.args.len() == 3;
+        // Such scores are all at one place, and equal distances have no order.
+        let is_undefined = command.has_word("STOREDIST");
         let is_missing = |(words, ingredient): &(&str, &str)| {
             !self.recipe.has(ingredient) && words.split(' ').any(|word| command.has_word(word))
         };
@@ -241,7 +245,7 @@ impl CommandMix {
         let is_slow = lists("lcs", command.spec.name) && self.recipe.has("large-values");
         let is_unfit = NEEDS.iter().any(is_missing)
             || is_slow
-            || is_extension && self.recipe.has("redis")
+            || (is_extension || is_undefined) && self.recipe.has("redis")
             || may_expire && self.recipe.has("eviction");
         command.key_indices().iter().all(is_own) && !is_unfit
     }

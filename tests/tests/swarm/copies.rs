@@ -148,7 +148,7 @@ pub(crate) fn check_folder(
 fn open_copy(it: &mut Deployment<'_>, spare: &mut Node, wall_ms: u64) -> Checked<Connection> {
     let pools = folders::pools_in(&spare.dir).len();
     let shards = if pools > 0 && it.rng.bool() { pools } else { it.rng.usize(1..4) };
-    let dirs = if spare.dir.join("pools").exists() { "pool-dirs pools" } else { "" };
+    let dirs = if spare.dir.join("pools").exists() { "pool-dirs pools more" } else { "" };
     let own = format!("admin-port 0\nspin-us 0\npin-cores no\nshards {shards}\n{dirs}");
     spare.write_config(&[it.shared_config.clone(), vec![own]].concat());
     let clock = TestClock::new();

@@ -43,6 +43,7 @@ use crate::{
 pub(crate) const NODES_MAX: u16 = 4;
 /// The node timeout of the worlds whose faults need a failover. The others have an hour.
 pub(crate) const NODE_TIMEOUT_MS: u64 = 1000;
+const STOPS: [&str; 4] = ["SHUTDOWN", "SHUTDOWN NOW", "SHUTDOWN FORCE", "SHUTDOWN SAVE NOW FORCE"];
 const BUS_OFFSET: u16 = 10_000;
 /// For how long all nodes may be ready while writes fail. They learn of a failure with a delay.
 const FALSE_READINESS_MAX: Duration = Duration::from_secs(10);
@@ -225,6 +226,7 @@ impl<'a> Deployment<'a> {
         let primary = self.hosts[index].follows.map(|primary| self.node(primary).port);
         let password =
             if recipe.has("password") { format!(">{PASSWORD}") } else { "nopass".into() };
+        let pool_dirs = ["pools more", "more pools"][rng.usize(..2)];
         let tls_files = ["cert", "key", "ca-cert"]
             .map(|kind| format!("tls-{kind}-file \"{}/node.pem\"", self.top.display()))
             .join("\n");
@@ -254,7 +256,8 @@ impl<'a> Deployment<'a> {
                     node.port + BUS_OFFSET
                 ),
             ),
-            (recipe.has("pool-dirs"), "pool-dirs pools".into()),
+            (recipe.has("pool-dirs"), format!("pool-dirs {pool_dirs}")),
+            (recipe.has("shared-users"), "cluster-share-users yes".into()),
             (recipe.has("other-dir"), "enable-protected-configs yes".into()),
             (recipe.has("pmem"), "pool dax-emulated".into()),
             (!recipe.has("pmem"), "pool file".into()),
@@ -323,8 +326,10 @@ impl<'a> Deployment<'a> {
         variables.push((SIZES_VARIABLE, sizes));
         variables.push((MARKS_VARIABLE, host.node.file("marks").display().to_string()));
         let dir = &host.node.dir;
-        let folder = if self.recipe.has("pool-dirs") { dir.join("pools") } else { dir.clone() };
-        fs::create_dir_all(folder).expect("a writable folder");
+        let folders = if self.recipe.has("pool-dirs") { &["pools", "more"][..] } else { &[""] };
+        folders
+            .iter()
+            .for_each(|name| fs::create_dir_all(dir.join(name)).expect("a writable folder"));
         if self.recipe.has("previous-release") && !dir.join("eagle.features").exists() {
             fs::write(dir.join("eagle.features"), "3\n").expect("a writable folder");
             host.machine.sync(dir);
@@ -343,7 +348,8 @@ impl<'a> Deployment<'a> {
     /// Stops a node as an operator does. A signal that is ignored is repeated, as the manual says.
     pub(crate) fn stop(&mut self, index: usize) -> Checked {
         self.trace(format!("n{index}: stops"));
-        if self.rng.bool() || self.node(index).ask("SHUTDOWN").is_some() {
+        let line = self.rng.choice(STOPS).expect("a command");
+        if self.rng.u8(..3) == 0 || self.node(index).ask(line).is_some() {
             self.node(index).signal("TERM");
         }
         let mut signalled = Instant::now();
@@ -388,11 +394,17 @@ impl<'a> Deployment<'a> {
         Ok(())
     }
 
+    fn disarm_marks(&self, index: usize) {
+        (0..MARKS.len())
+            .for_each(|mark| _ = self.hosts[index].marks.set_action(mark, MarkAction::None));
+    }
+
     /// Restarts the nodes that have ended, as a supervisor does.
     pub(crate) fn supervise(&mut self) -> Checked {
         for index in self.all() {
             if let Some(status) = self.hosts[index].node.take_exit() {
                 self.judge_exit(index, status)?;
+                self.disarm_marks(index);
                 self.start(index);
             }
         }
@@ -475,9 +487,9 @@ impl<'a> Deployment<'a> {
     pub(crate) fn heal(&mut self) -> Checked {
         self.links.cut([]);
         self.overrides.clear();
-        for host in &self.hosts {
-            host.calls.disarm();
-            (0..MARKS.len()).for_each(|mark| _ = host.marks.set_action(mark, MarkAction::None));
+        for index in self.all() {
+            self.hosts[index].calls.disarm();
+            self.disarm_marks(index);
         }
         for line in std::mem::take(&mut self.undo) {
             self.all().try_for_each(|index| self.insist(index, &line))?;

@@ -39,6 +39,10 @@ const OF_EACH_NODE: &str = "\
     list-max-listpack-size=1|4|-2 stream-node-max-bytes=64|4096 stream-node-max-entries=1|100 \
     hll-sparse-max-bytes=0|100|3000";
 
+/// Those of them that select other code, and so are drawn more often.
+pub(crate) const FREQUENT: &str = "sync checkpoint-bytes lend-cores move-connections scheduler-cpus \
+    repl-backlog-size save io-backend";
+
 /// These affect replies, or must be equal on all nodes. The model gets the same value.
 const OF_THE_WORLD: &str = "\
     databases=2|16 acl-pubsub-default=allchannels|resetchannels stream-idmp-duration=1|100 \

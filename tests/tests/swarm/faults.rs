@@ -16,7 +16,7 @@ use crate::{
     history::PermittedLoss,
     operation::now,
     operators,
-    recipe::{ALL, GROUP, REPLICAS, SINGLE, Shapes, UNSHARDED, WITH_FAILOVER},
+    recipe::{ALL, CLUSTERS, GROUP, REPLICAS, SINGLE, Shapes, UNSHARDED, WITH_FAILOVER},
     replies::{
         self,
         Permit::{self, Busy, Disconnect, DiskError, Exit, NoMemory, NoRights, Outage},
@@ -51,6 +51,8 @@ pub(crate) const fn event(
     RoundEvent { name, shapes, overlap, permits, run }
 }
 
+/// Their replies exceed the buffers of a socket.
+const STALLED_READS: usize = 8;
 const FAILING_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory];
 
 /// It also ends each world.
@@ -71,7 +73,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     event("failing-call", ALL, EventOverlap::Any, FAILING_DISK, |it| arm_call(it, false)),
     event("pause", ALL, EventOverlap::Any, &[Outage], pause),
     event("cut-link", ALL & !SINGLE, EventOverlap::Any, &[Outage], cut_link),
-    event("lasting-cut", WITH_FAILOVER, EventOverlap::Any, &[Outage], |it| {
+    event("lasting-cut", GROUP | CLUSTERS, EventOverlap::Any, &[Outage], |it| {
         cut_off(it);
         Ok(())
     }),
@@ -135,6 +137,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         it.ask(victim, &format!("ECHO {}", "e".repeat(1 << 20)));
         Ok(())
     }),
+    event("stalled-reader", UNSHARDED, EventOverlap::Any, &[], stall_reader),
     event("script-kill", UNSHARDED, EventOverlap::Any, &[Busy], |it| {
         during_burst(it, &["SCRIPT KILL", "FUNCTION KILL", "SCRIPT KILL", "FUNCTION KILL"])
     }),
@@ -188,14 +191,20 @@ fn kill_during_start(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-/// The action happens later in the round, at marks that this node has reached before, or at any.
+/// The action happens later in the round. The marks that this node has not reached yet are preferred,
+/// because a frequent one would always come first.
 fn arm_marks(it: &mut Deployment<'_>, action: MarkAction) -> Checked {
-    let victim = it.victim();
+    let (victim, frequent_percent) = (it.victim(), [0, 0, 20][it.rng.usize(..3)]);
     for (mark, name) in MARKS.iter().enumerate() {
-        if it.rng.u8(..10) < if it.hosts[victim].marks.count(mark) > 0 { 2 } else { 4 } {
+        if it.rng.u8(..100)
+            < if it.hosts[victim].marks.count(mark) > 0 { frequent_percent } else { 50 }
+        {
             it.hosts[victim].marks.set_action(mark, action);
             it.trace(format!("n{victim}: {action:?} at {name}"));
         }
+    }
+    if it.round.permits.contains(&Exit) {
+        return maybe_restart(it, victim);
     }
     it.await_burst();
     Ok(())
@@ -209,6 +218,11 @@ fn arm_call(it: &mut Deployment<'_>, kills: bool) -> Checked {
     let fault = CallFault { call, nth: it.rng.u32(1..most), kills };
     it.trace(format!("n{victim}: {fault}"));
     it.hosts[victim].calls.arm(&fault);
+    maybe_restart(it, victim)
+}
+
+/// Lets an armed fault hit a stop or a start too.
+fn maybe_restart(it: &mut Deployment<'_>, victim: usize) -> Checked {
     it.await_burst();
     match it.rng.u8(..3) {
         0 => it.kill(victim)?,
@@ -358,6 +372,30 @@ fn fill_pools(it: &mut Deployment<'_>) {
             return;
         }
     }
+}
+
+/// A client leaves long replies unread, while their value is replaced and its space is reused.
+fn stall_reader(it: &mut Deployment<'_>) -> Checked {
+    let (primary, value) = (it.primary(), format!("{:09},", it.rng.u32(..1 << 29)).repeat(120_000));
+    let Some(mut reader) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
+    reader.set_timeout(Duration::from_secs(2));
+    if reader.call(&format!("SET stalled {value} PX 100")) != Some(RespValue::Simple("OK".into())) {
+        return Ok(());
+    }
+    reader.exchange(&b"GET stalled\r\n".repeat(STALLED_READS), 0);
+    it.await_burst();
+    it.ask(primary, "UNLINK stalled");
+    (0..2).try_for_each(|_| operators::write_ballast(it))?;
+    for _ in 0..STALLED_READS {
+        match reader.read() {
+            Some(RespValue::Bulk(read)) if read != value.as_bytes() => {
+                return Err(format!("a wrong value: stalled has {}", replies::show_bytes(&read)));
+            }
+            Some(_) => {}
+            None => break,
+        }
+    }
+    Ok(())
 }
 
 fn fail_disk_visibly(it: &mut Deployment<'_>) -> Checked {

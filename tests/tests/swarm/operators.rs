@@ -56,7 +56,7 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
     event("previous-release", ALL, EventOverlap::Any, &[Outage], |it| {
         restart(it, |it, index| it.hosts[index].is_old ^= true)
     }),
-    event("password-change", GROUP, EventOverlap::Any, &[], change_password),
+    event("password-change", GROUP | CLUSTERS, EventOverlap::Any, &[], change_password),
     event("secret-change", GROUP | CLUSTERS, EventOverlap::First, &[], change_secret),
     event("failover", WITH_FAILOVER, EventOverlap::Any, &[Outage], fail_over),
     event("role-swap", REPLICAS, EventOverlap::Alone, &[Outage, StaleRead], swap_roles),
@@ -77,6 +77,9 @@ pub(crate) fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, u
 /// Once a password is revoked, a login with it neither writes nor reads a later write. It ends when
 /// its node has caught up.
 fn change_password(it: &mut Deployment<'_>) -> Checked {
+    if it.recipe.is_cluster() && !it.recipe.has("shared-users") {
+        return Ok(());
+    }
     let (old, later) = (format!("p{}", it.rng.u32(..)), it.rng.u32(..).to_string());
     let (user, revocation) = match it.recipe.has("password") && it.rng.bool() {
         true => ("default", format!("CONFIG SET requirepass {PASSWORD}")),
@@ -86,7 +89,7 @@ fn change_password(it: &mut Deployment<'_>) -> Checked {
     if !it.succeeds(first, &format!("ACL SETUSER {user} on >{old} ~* +@all")) {
         return Ok(());
     }
-    if it.recipe.has("lasting-cut") && it.round.permits.contains(&Outage) {
+    if it.round.permits.contains(&Outage) {
         faults::cut_off(it);
     }
     if !it.succeeds(second, &revocation) {

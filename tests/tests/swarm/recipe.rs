@@ -68,6 +68,8 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("indexes", ALL, 20),
     ("users", GROUP, 20),
     // Clients.
+    ("light-load", ALL, 45),
+    ("client-durability", ALL, 20),
     ("resp3", ALL, 30),
     ("tracking", UNSHARDED, 25),
     ("long-pipelines", ALL, 25),
@@ -81,7 +83,8 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("tiering", ALL, 25),
     ("cold", ALL, 20),
     ("lazy-expiry", ALL, 50),
-    ("pool-dirs", ALL, 20),
+    ("pool-dirs", ALL, 30),
+    ("shared-users", CLUSTERS, 50),
     ("tls", GROUP, 25),
     ("save-before-power-loss", ALL, 50),
     ("restore-if-empty", SINGLE | GROUP, 15),
@@ -144,6 +147,7 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("backup restore-snapshot", "the restored server is foreign to the backup"),
     ("backup restore-folder", "the same"),
     ("backup deleted-pools", "the same"),
+    ("power-loss client-durability", "it would weaken 'sync always'"),
     ("restore-if-empty users", "a backup has no users"),
     ("tls primary-port", "its clients would need TLS"),
     ("undeclared-keys script-undeclared-keys", "it refuses them"),
@@ -160,7 +164,7 @@ const CONFLICTS: &[(&str, &str)] = &[
 
 /// The first ingredient of each row does little without the others, which it brings along.
 const COMPANIONS: [&str; 5] = [
-    "script-kill busy-scripts slow-scripts opaque-scripts",
+    "script-kill busy-scripts slow-scripts opaque-scripts functions",
     "busy-scripts slow-scripts",
     "restore-if-empty backup",
     "password-change lasting-cut",
@@ -193,7 +197,7 @@ impl Recipe {
     pub(crate) fn draw(seed: u64, changes: &str, with_known_faults: bool) -> Self {
         let mut rng = Rng::with_seed(seed);
         let chosen = SHAPES.iter().find(|(name, _)| lists(changes, name));
-        let drawn = SHAPES.get([0, 0, 1, 1, 1, 2, 3, 4, 4, 4][rng.usize(..10)]);
+        let drawn = SHAPES.get([0, 0, 1, 1, 1, 2, 3, 4, 4, 4, 4][rng.usize(..11)]);
         let shape = chosen.or(drawn.filter(|(name, _)| !lists(changes, &format!("-{name}"))));
         let mut recipe = Self { seed, ingredients: shape.map(|row| row.0).into_iter().collect() };
         let shape = recipe.shape();
@@ -205,7 +209,8 @@ impl Recipe {
             themes.flat_map(|theme| vec![theme.name; if theme.is_module() { 1 } else { 2 }]);
         recipe.add_some(themes.collect(), 1..=6, &mut rng);
         recipe.add_some(directives::drawable().collect(), 0..=30, &mut rng);
-        for (events, count) in [(FAULTS, 0..=5), (OPERATORS, 1..=5), (FOLDER_EVENTS, 0..=2)] {
+        recipe.ingredients.extend(directives::FREQUENT.split(' ').filter(|_| rng.u8(..3) == 0));
+        for (events, count) in [(FAULTS, 0..=5), (OPERATORS, 1..=5), (FOLDER_EVENTS, 0..=3)] {
             let events = events.iter().filter(|event| event.shapes & shape != 0);
             recipe.add_some(events.map(|event| event.name).collect(), count, &mut rng);
         }

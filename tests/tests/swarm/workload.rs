@@ -58,7 +58,7 @@ impl<'a> Workload<'a> {
         Self {
             recipe,
             mix,
-            clients_per_node: rng.usize(2..=4),
+            clients_per_node: if recipe.has("light-load") { 2 } else { rng.usize(2..=4) },
             rng,
             ports,
             routes: [0; TAGS.len()],
@@ -79,7 +79,8 @@ impl<'a> Workload<'a> {
 
     /// Replaces the cells that are no longer in use.
     pub(crate) fn add_cells(&mut self, round: usize) -> Checked {
-        for _ in self.live_cells(round).len()..self.rng.usize(1..=3) {
+        let count = if self.recipe.has("light-load") { 1 } else { self.rng.usize(1..=3) };
+        for _ in self.live_cells(round).len()..count {
             let cell = Cell::draw(self.cells.len(), round, self.recipe, &mut self.rng);
             let creation = cell.creation(self.recipe, &mut self.rng);
             self.cells.push(cell);
@@ -91,6 +92,7 @@ impl<'a> Workload<'a> {
     /// Sends bursts until `bursts` is closed. They become rarer, unless that channel asks for one.
     pub(crate) fn run(&mut self, round: usize, wall_ms: u64, bursts: &Receiver<()>) -> Checked {
         let (live, mut served) = (self.live_cells(round), 0_u64);
+        let bursts_min = if self.recipe.has("light-load") { 1 } else { BURSTS_MIN };
         for count in 0.. {
             let before = self.records.len();
             self.send_burst(&live, wall_ms);
@@ -111,13 +113,13 @@ impl<'a> Workload<'a> {
             }
             let pause_ms = if was_served {
                 served += 1;
-                served.saturating_sub(BURSTS_MIN).pow(2)
+                served.saturating_sub(bursts_min).pow(2) * BURSTS_MIN / bursts_min
             } else {
-                10 + count / 4
+                (10 + count) * if bursts_min == 1 { 2 } else { 1 }
             };
             let request = bursts.recv_timeout(Duration::from_millis(pause_ms));
             bursts.try_iter().for_each(drop);
-            if request == Err(RecvTimeoutError::Disconnected) && count >= BURSTS_MIN {
+            if request == Err(RecvTimeoutError::Disconnected) && count >= bursts_min {
                 break;
             }
         }
@@ -193,16 +195,8 @@ impl<'a> Workload<'a> {
                 })
             }));
             self.last_number += 1;
-            let needs_primary = !self.recipe.is_cluster();
-            let connect = || {
-                Client::connect(
-                    self.last_number,
-                    node,
-                    self.ports[node].1,
-                    self.recipe.protocol(),
-                    needs_primary,
-                )
-            };
+            let connect =
+                || Client::connect(self.last_number, node, self.ports[node].1, self.recipe);
             let Some(client) = (waits.len() <= self.clients_per_node).then(connect).flatten()
             else {
                 if waits.is_empty() || waits.contains(&true) {

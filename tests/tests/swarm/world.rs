@@ -115,7 +115,7 @@ impl World<'_> {
         self.permits.extend(recipe.has("busy-scripts").then_some(Permit::Busy));
         self.deployment.form()?;
         let mut rng = recipe.rng("events");
-        for _ in 0..ROUNDS {
+        for _ in 0..if recipe.has("light-load") { 3 * ROUNDS / 2 } else { ROUNDS } {
             let drawn = (0..rng.usize(1..=3)).filter_map(|_| rng.choice(&self.events).copied());
             let mut events = Vec::from_iter(drawn);
             if events.first().is_some_and(|first| first.overlap == EventOverlap::Alone) {
