@@ -32,7 +32,7 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     command::{DEL, args::database},
     memory::admission::WriteRefusal,
-    spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits, DatabaseAccess},
+    spec::{CommandFlags, CommandGroup, CommandSpec, DatabaseAccess},
 };
 
 use crate::{
@@ -100,8 +100,6 @@ pub(crate) struct MultiState {
     pub(super) contents: PlanBuilder,
     /// The database of the last valid `SELECT` among them.
     selected_db: Option<DbId>,
-    /// One of them changes users.
-    pub(crate) changes_users: bool,
     /// A request was refused, so `EXEC` runs nothing.
     is_dirty: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
@@ -241,7 +239,6 @@ impl Core {
             if linked::announce(self, spec, args) {
                 transaction.contents.needs |= TransactionNeeds::NEW_LINK;
             }
-            transaction.changes_users |= spec.traits.contains(CommandTraits::CHANGES_USERS);
             transaction.replicating_command =
                 transaction.replicating_command.or(may_replicate(spec).then_some(spec));
         }

@@ -263,9 +263,11 @@ impl MemberScores {
         self.scores.push(score);
     }
 
-    /// In the order of [`f64::total_cmp`], and then of the members. Integers sort without branches.
+    /// In the order of the scores, and then of the members. Integers sort without branches.
     fn sorted(&self) -> impl Iterator<Item = (&[u8], f64)> {
         let key = |score: &f64| {
+            // This turns -0 into 0, which it equals.
+            let score = score + 0.0;
             if score.is_sign_negative() { !score.to_bits() } else { score.to_bits() | 1 << 63 }
         };
         let mut order: Vec<(u64, usize)> = self.scores.iter().map(key).zip(0..).collect();
