@@ -294,7 +294,7 @@ impl UserSharing {
                     tracing::error!("This release cannot read the shared user '{name}': {error}");
                 }
             }
-            acl.record_update(outdated_since_us);
+            acl.record_update(outdated_since_us.filter(|_| !changed.is_empty()));
             acl.set_provisional(config.acl.default_user().is_provisional);
             Ok::<_, Infallible>(Config { acl: acl.into(), ..config.clone() })
         });

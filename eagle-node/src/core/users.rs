@@ -32,22 +32,21 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     for session in core.sessions.all.connections_mut() {
         let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         let must_reconnect = must_reconnect(session, &core.config, before);
-        let is_author = session.activity.last_command.is_some_and(changes_acl);
-        if session.is_in_transaction() && !is_author {
+        if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
-            session.access.must_reconnect |= must_reconnect;
-            // What others do reaches it meanwhile, for as long as its script runs.
-            let is_author = session.transaction.as_ref().is_some_and(|it| it.changes_users);
-            if has_feed(session)
-                && !is_author
-                && (must_reconnect || !session.would_stay_connected(&acl))
-            {
+            session.access.must_reconnect |= must_reconnect || !session.would_stay_connected(&acl);
+            // The replication thread would send it the stream for as long as its script runs.
+            if session.access.must_reconnect && session.is_replica() {
                 to_close.push((session.conn, false));
             }
-        } else if !session.refresh_user(&acl) || !session.may_keep_subscriptions() || must_reconnect
-        {
-            // Another command that is still waiting might read what is written after this change.
-            to_close.push((session.conn, is_author && session.stop_reason == StopReason::Barrier));
+            continue;
+        }
+        let is_valid = session.refresh_user(&acl) && session.may_keep_subscriptions();
+        if !is_valid || must_reconnect {
+            session.access.must_reconnect = true;
+            let is_executing =
+                session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
+            to_close.push((session.conn, (is_valid || is_executing) && !session.is_replica()));
         }
     }
     for (conn, after_replies) in to_close {
@@ -70,7 +69,7 @@ fn has_feed(session: &Session) -> bool {
 /// had the node known them in time. It may have logged in as another user since.
 pub(super) fn must_reconnect(session: &Session, config: &Config, before: &acl::Acl) -> bool {
     has_missed_certificate_user(session, config, before)
-        || has_feed(session) && config.acl.has_late_change(before, session.activity.active_us)
+        || has_feed(session) && config.acl.has_late_change(before, session.access.feed_us)
 }
 
 /// Whether a client's certificate names another user, which the node has just learned of and should

@@ -233,6 +233,7 @@ impl Session {
                 certificate_names: None,
                 is_user_stale: false,
                 must_reconnect: false,
+                feed_us: 0,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,
@@ -422,6 +423,11 @@ impl Session {
         if !user.allows_passwordless_login() {
             self.access.auth_state = AuthState::Required;
         }
+    }
+
+    /// Records that it starts a subscription, `MONITOR`, tracking or `PSYNC`.
+    pub(crate) fn start_feed(&mut self) {
+        self.access.feed_us = self.activity.active_us;
     }
 
     fn login_record(&self) -> Option<LoginRecord> {

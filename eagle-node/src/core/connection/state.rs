@@ -46,8 +46,10 @@ pub struct ClientIdentity {
 pub(crate) struct AccessState {
     /// The ACL has changed during its transaction.
     pub(crate) is_user_stale: bool,
-    /// That change has made its certificate name another user, so it is closed afterwards.
+    /// It has lost its user. It gets no more pushes, and is closed once its command has replied.
     pub(crate) must_reconnect: bool,
+    /// When it has last asked for what other clients do, in monotonic microseconds.
+    pub(crate) feed_us: u64,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

@@ -21,6 +21,7 @@ use crate::{
             PROTECTED_MODE_DENIED, audit_trail,
             context::{DecodedRequest, DispatchFlow},
         },
+        locks::LockedKeys,
         metrics::errors::{EXEC_ABORTED, ReplyOrigin},
         rpc::merge::encode_error,
         tiering::plan,
@@ -166,6 +167,24 @@ impl Core {
         };
         self.sessions.put_back(session);
         line.map(encode_error)
+    }
+
+    /// Refuses commands whose user has lost the permission while they waited for their locks.
+    pub(crate) fn recheck_permissions(
+        &mut self,
+        commands: &[u32],
+        locks: &mut LockedKeys,
+        now: TurnTime,
+    ) {
+        let is_denied = |index: &&u32| {
+            !self.is_still_allowed(self.ongoing.fan_outs[**index as usize].conn, **index)
+        };
+        if locks.may_have_waited()
+            && locks.error_reply.is_none()
+            && let Some(index) = commands.iter().find(is_denied)
+        {
+            locks.error_reply = self.recheck_command(*index, now);
+        }
     }
 
     /// Whether a client may continue a command that takes several event loop turns. The name of a

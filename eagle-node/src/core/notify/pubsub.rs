@@ -18,7 +18,7 @@ use crate::{
     acl::AclUser,
     core::{
         Core,
-        connection::{CloseState, Session},
+        connection::Session,
         moves::pins,
         notify::tables::{ChannelName, ChannelTable, Subscription},
         rpc::report::SubscriptionKind,
@@ -91,6 +91,7 @@ impl Core {
 
     /// Subscribes a client to a channel or pattern.
     pub(crate) fn subscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
+        session.start_feed();
         let channels = &mut self.ongoing.channels;
         if session.subscriptions.is_none() {
             channels.subscriber_count += 1;
@@ -301,7 +302,7 @@ impl Core {
             let cached = &mut encoded[usize::from(protocol == Protocol::Resp3)];
             match cached.get_or_insert_with(|| encode(protocol)) {
                 (bytes, None) => session.send_push(bytes),
-                _ if session.close_state == CloseState::Closed => {}
+                _ if !session.accepts_pushes() => {}
                 (_, Some(pieces)) => {
                     session.client_replies().push_pieces(pieces.clone(), is_blocked);
                 }

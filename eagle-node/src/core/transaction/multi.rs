@@ -645,6 +645,7 @@ fn remove_multi_state(core: &mut Core, session: &mut Session, now: TurnTime) {
             || !session.may_keep_subscriptions()
             || session.access.must_reconnect)
     {
+        session.access.must_reconnect = true;
         session.close_after_replies();
     }
     let mut ended = session.transaction.take();

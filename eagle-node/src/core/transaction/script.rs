@@ -221,9 +221,14 @@ impl Session {
         }
     }
 
+    /// Whether it gets messages, invalidations and the lines of `MONITOR`.
+    pub(crate) fn accepts_pushes(&self) -> bool {
+        self.close_state != CloseState::Closed && !self.access.must_reconnect
+    }
+
     /// Sends a push message. A blocked client receives it immediately.
     pub(crate) fn send_push(&mut self, bytes: &[u8]) {
-        if self.close_state != CloseState::Closed {
+        if self.accepts_pushes() {
             let is_waiting = self.is_command_blocked;
             self.client_replies().push_message(bytes, is_waiting);
         }

@@ -1,7 +1,7 @@
 //! Keeps the writes after a change of the shared users from those who must not see them.
 
 use super::ReplicationSource;
-use crate::replication::user_barrier;
+use crate::{acl::NODE_USER, replication::user_barrier};
 
 impl ReplicationSource {
     /// Puts the version of the users into the stream, if that has changed.
@@ -20,7 +20,9 @@ impl ReplicationSource {
             let (_, config) = self.shared.config();
             self.links.retain(|link| {
                 let user = link.sync_request.handshake.user.as_ref();
-                user.is_none_or(|user| config.acl.is_login_current(user))
+                user.is_none_or(|it| {
+                    it.name() == NODE_USER || config.acl.find_same_user(it).is_some()
+                })
             });
         }
     }

@@ -199,7 +199,7 @@ fn a_deleted_user_hears_nothing_while_its_script_runs() {
     admin.call(&["ACL", "DELUSER", "app"]);
     admin.call(&["PUBLISH", "news", "secret"]);
     admin.call(&["SCRIPT", "KILL"]);
-    assert_eq!(app.reply().ok(), None);
+    assert!(text(&app.reply().expect("a reply")).contains("killed") && app.reply().is_err());
 }
 
 #[test]
