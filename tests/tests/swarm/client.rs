@@ -44,6 +44,8 @@ pub(crate) struct Client {
     pub departure: Option<Departure>,
     /// Whether a command has succeeded on it.
     pub was_served: bool,
+    /// Whether it has got `CLIENT UNBLOCK` since it was last idle.
+    pub is_unblocked: bool,
     /// The replies to its login. No operation is sent before they are complete.
     greeting: Vec<RespValue>,
     needs_primary: bool,
@@ -60,8 +62,13 @@ impl Client {
         let mut stream = TcpStream::connect(loopback(port)).ok()?;
         let hello = format!("HELLO {} AUTH app {PASSWORD}", recipe.protocol());
         let durability = ["PING", "CLIENT DURABILITY always", "CLIENT DURABILITY no"];
-        let option =
-            durability[if recipe.has("client-durability") { number as usize % 3 } else { 0 }];
+        let option = durability[if recipe.has("durable-clients") {
+            1
+        } else if recipe.has("client-durability") {
+            number as usize % 3
+        } else {
+            0
+        }];
         stream.write_all(&encode_all(&[&hello, option, "CLIENT ID", "ROLE"].map(words))).ok()?;
         stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true)).ok()?;
         Some(Self {
@@ -72,12 +79,17 @@ impl Client {
             is_closed: false,
             departure: None,
             was_served: false,
+            is_unblocked: false,
             greeting: Vec::new(),
             needs_primary: !recipe.is_cluster(),
             pending: VecDeque::new(),
             output: Vec::new(),
             input: Vec::new(),
         })
+    }
+
+    pub(crate) fn has_greeting(&self) -> bool {
+        self.greeting.len() == GREETING_REPLIES
     }
 
     /// Whether it awaits no reply.
@@ -161,6 +173,8 @@ impl Client {
             let result = record.operation.result(replies);
             self.was_served |= replies::first_refusal(&result).is_none();
             (record.ended, record.result) = (now(), Some(result));
+            record.was_unblocked = self.is_unblocked || self.departure.is_some();
+            self.is_unblocked &= !self.pending.is_empty();
             ended.push(record);
         }
     }

@@ -8,12 +8,13 @@ use eagle_tests::{clock::TestClock, cluster::text, process::eagledb_path};
 use crate::{
     Checked,
     connection::{Connection, wait_for},
-    deployment::Deployment,
+    deployment::{Deployment, NodeHost},
     folders,
     history::OperationRecord,
     node::Node,
     operation::{Operation, encode_all, words},
     operators::{DOCUMENT_TAGS, DOCUMENTS},
+    recipe::{CLUSTER, REPLICATED_CLUSTER, SINGLE},
     replies::{self, Permit},
     statistics,
 };
@@ -34,8 +35,6 @@ fn difference(connection: &mut Connection, audit: &OperationRecord) -> Option<St
     let (operation, wanted) = (&audit.operation, audit.result.as_ref().expect("a reply"));
     let Some(got) = connection.run(operation) else { return Some("no reply".into()) };
     match replies::first_refusal(&got) {
-        // Another replication group has this cell.
-        Some(RespValue::Error(line)) if line.starts_with(b"MOVED") => None,
         Some(refusal) => Some(replies::show(refusal)),
         None => {
             let [got, wanted] = [&got, wanted].map(|result| replies::comparable(operation, result));
@@ -44,30 +43,43 @@ fn difference(connection: &mut Connection, audit: &OperationRecord) -> Option<St
     }
 }
 
-/// Waits until each node gives the same audits.
+/// Waits until each node that has a cell gives the same audits.
 pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &RoundAudits) -> Checked {
-    for index in it.all().filter(|_| it.hosts.len() > 1).collect::<Vec<_>>() {
-        let mut left = Vec::from_iter(&audits.records);
-        wait_for(|| {
-            it.supervise()?;
-            let Some(mut connection) = Connection::open(it.node(index).port, it.recipe.protocol())
-            else {
-                return Ok(Err(format!("a replica differs: n{index} is down")));
-            };
-            if it.recipe.is_cluster() {
-                connection.call("READONLY");
+    let copies = match it.recipe.shape() {
+        SINGLE => return Ok(()),
+        CLUSTER => 1,
+        REPLICATED_CLUSTER => 2,
+        _ => it.hosts.len(),
+    };
+    let mut left = Vec::from_iter(&audits.records);
+    wait_for(|| {
+        it.supervise()?;
+        let open = |host: &NodeHost| Connection::open(host.node.port, it.recipe.protocol());
+        let Some(mut nodes) = it.hosts.iter().map(open).collect::<Option<Vec<_>>>() else {
+            return Ok(Err("a replica differs: a node is down".into()));
+        };
+        nodes
+            .iter_mut()
+            .filter(|_| it.recipe.is_cluster())
+            .for_each(|node| drop(node.call("READONLY")));
+        while let Some(audit) = left.last() {
+            let mut differences =
+                Vec::from_iter(nodes.iter_mut().map(|node| difference(node, audit)));
+            let equal = differences.iter().filter(|it| it.is_none()).count();
+            // Another replication group has this cell.
+            differences
+                .iter_mut()
+                .for_each(|it| _ = it.take_if(|text| equal >= copies && text.contains("-(MOVED")));
+            if let Some((index, difference)) =
+                differences.iter().enumerate().find_map(|(index, it)| Some((index, it.as_ref()?)))
+            {
+                return Ok(Err(format!("a replica differs: {difference}\non n{index}")));
             }
-            while let Some(audit) = left.last() {
-                if let Some(difference) = difference(&mut connection, audit) {
-                    return Ok(Err(format!("a replica differs: {difference}\non n{index}")));
-                }
-                left.pop();
-            }
-            Ok(Ok(()))
-        })?;
-        statistics::count("audited nodes");
-    }
-    Ok(())
+            statistics::add("audits of copies", equal as u64);
+            left.pop();
+        }
+        Ok(Ok(()))
+    })
 }
 
 /// On each node, a search must count the same documents as a scan, and all nodes the same.
@@ -75,6 +87,8 @@ pub(crate) fn check_documents(it: &mut Deployment<'_>) -> Checked {
     if !it.recipe.has("documents") {
         return Ok(());
     }
+    let may_lack_index = !it.has_index
+        || it.recipe.has_any("flushes restore-snapshot restore-folder unsynced-power-loss");
     let tags = Vec::from_iter((0..DOCUMENT_TAGS).map(|tag| format!("t{tag}")));
     let searches = tags.iter().map(|tag| format!("FT.SEARCH docs @t:{{{tag}}} LIMIT 0 0"));
     let reads = (0..DOCUMENTS).map(|nth| format!("HGET doc:{nth} t"));
@@ -86,8 +100,8 @@ pub(crate) fn check_documents(it: &mut Deployment<'_>) -> Checked {
         let documents = found.split_off(tags.len());
         for (tag, found) in tags.iter().zip(found) {
             let count = documents.iter().filter(|it| text(it) == *tag).count() as i64;
-            // A flush drops the index.
-            if matches!(replies::parts(&found), [RespValue::Integer(it)] if *it != count) {
+            let is_missing = matches!(found, RespValue::Error(_)) && may_lack_index;
+            if !is_missing && replies::parts(&found) != [RespValue::Integer(count)] {
                 return Err(format!(
                     "a search differs from a scan: {} instead of {count} on {}",
                     replies::show(&found),
@@ -115,9 +129,10 @@ pub(crate) fn check_folder(
     audits: &RoundAudits,
 ) -> Checked {
     let primary = it.primary();
-    if !std::mem::take(&mut it.copies_folder) || !it.succeeds(primary, "WAITAOF 1 0 0") {
+    if !std::mem::take(&mut it.copies_folder) {
         return Ok(());
     }
+    it.insist(primary, "WAITAOF 1 0 0")?;
     it.node(primary).signal("STOP");
     it.sleep(&[20]);
     spare.wipe();
@@ -179,7 +194,7 @@ pub(crate) fn audit_snapshot(
     records
 }
 
-fn await_backup(it: &mut Deployment<'_>) -> Checked {
+pub(crate) fn await_backup(it: &mut Deployment<'_>) -> Checked {
     // The backup records a time only together with a write.
     let until_ms = it.clock.now_ms();
     it.wait_until("the backup does not advance", |it| {
@@ -209,8 +224,9 @@ pub(crate) fn check_backup(
         let message = String::from_utf8_lossy(&output.stderr);
         // A crash ends a timeline, and the time until the next one is not covered.
         if output.status.code() == Some(1)
-            && message.contains("cover")
+            && message.contains("not cover")
             && permits.contains(&Permit::Outage)
+            && audits.wall_ms < rounds[rounds.len() - 1].wall_ms
         {
             statistics::count("times that no backup covers");
             continue;

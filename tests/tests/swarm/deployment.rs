@@ -88,6 +88,8 @@ pub(crate) struct Deployment<'a> {
     /// The times before and after a snapshot that is yet to be audited.
     pub snapshot: Option<(u64, u64)>,
     pub has_short_timeout: bool,
+    /// Whether the index of the documents has been created.
+    pub has_index: bool,
     /// The logins with a password that was revoked before.
     pub revoked: Vec<Connection>,
     /// Whether a copy of the data folder is to be audited after this round.
@@ -157,6 +159,7 @@ impl<'a> Deployment<'a> {
             bursts: None,
             snapshot: None,
             has_short_timeout: false,
+            has_index: false,
             revoked: Vec::new(),
             copies_folder: false,
             added_config: Vec::new(),
@@ -185,6 +188,14 @@ impl<'a> Deployment<'a> {
 
     pub(crate) fn succeeds(&mut self, index: usize, line: &str) -> bool {
         self.ask(index, line).is_some_and(|reply| !matches!(reply, RespValue::Error(_)))
+    }
+
+    /// For an operator's command that has failed. Only a fault excuses that.
+    pub(crate) fn excuse(&self, command: &str) -> Checked {
+        let is_excused = self.has_short_timeout
+            || self.round.permits.contains(&Permit::DiskError)
+            || self.round.permits.contains(&Permit::Busy);
+        if is_excused { Ok(()) } else { Err(format!("a refusal without a cause: {command}")) }
     }
 
     /// Lets the clients send, and returns at a random moment of their operations.
@@ -263,7 +274,10 @@ impl<'a> Deployment<'a> {
             (!recipe.has("pmem"), "pool file".into()),
             (recipe.has("tiering"), "tiering yes\nmaxmemory 64mb".into()),
             (recipe.has("busy-scripts"), "busy-reply-threshold 1".into()),
-            (recipe.has_any("sync-always power-loss"), "sync always".into()),
+            (
+                recipe.has_any("sync-always power-loss") && !recipe.has("durable-clients"),
+                "sync always".into(),
+            ),
             (
                 recipe.has_any("power-loss host-power-loss unsynced-power-loss"),
                 "io-backend epoll".into(),
@@ -376,8 +390,10 @@ impl<'a> Deployment<'a> {
 
     fn judge_exit(&mut self, index: usize, status: ExitStatus) -> Checked {
         self.trace(format!("n{index}: has ended with {status}"));
-        let is_orderly = status.code() == Some(1) || status.signal() == Some(9);
-        if is_orderly && self.round.permits.contains(&Permit::Exit) {
+        let may = |permit| self.round.permits.contains(&permit);
+        if status.signal() == Some(9) && may(Permit::Exit)
+            || status.code() == Some(1) && may(Permit::DiskError)
+        {
             return Ok(());
         }
         self.check_logs("a crash", "panicked")?;

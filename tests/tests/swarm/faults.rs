@@ -55,6 +55,8 @@ pub(crate) const fn event(
 const STALLED_READS: usize = 8;
 const FAILING_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory];
 
+const DAMAGED_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory, Permit::Damage];
+
 /// It also ends each world.
 pub(crate) const KILL_ALL: RoundEvent =
     event("kill-all", ALL, EventOverlap::Any, &[Outage], kill_all);
@@ -70,7 +72,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         arm_marks(it, MarkAction::Sleep(Duration::from_millis(30)))
     }),
     event("kill-at-call", ALL, EventOverlap::Any, &[Outage, Exit], |it| arm_call(it, true)),
-    event("failing-call", ALL, EventOverlap::Any, FAILING_DISK, |it| arm_call(it, false)),
+    event("failing-call", ALL, EventOverlap::Any, DAMAGED_DISK, |it| arm_call(it, false)),
     event("pause", ALL, EventOverlap::Any, &[Outage], pause),
     event("cut-link", ALL & !SINGLE, EventOverlap::Any, &[Outage], cut_link),
     event("lasting-cut", GROUP | CLUSTERS, EventOverlap::Any, &[Outage], |it| {
@@ -79,7 +81,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     }),
     event("node-loss", WITH_FAILOVER, EventOverlap::First, &[Outage], lose_node),
     event("disk-loss", REPLICAS | WITH_FAILOVER, EventOverlap::First, &[Outage], lose_disk),
-    // Its worlds have `sync always`.
+    // Its worlds have `sync always`, or clients that ask for it.
     event("power-loss", ALL, EventOverlap::Any, &[Outage], |it| {
         let nodes = if it.rng.bool() { it.all().collect() } else { vec![it.victim()] };
         lose_power(it, &nodes).map(drop)
@@ -110,7 +112,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         fill_pools(it);
         operators::write_ballast(it)
     }),
-    event("bad-sector", GROUP, EventOverlap::First, FAILING_DISK, damage_sector),
+    event("bad-sector", GROUP, EventOverlap::First, DAMAGED_DISK, damage_sector),
     event("memory-limit", ALL, EventOverlap::Any, &[NoMemory], |it| {
         limit(it, "maxmemory", "used_memory")
     }),
@@ -323,7 +325,8 @@ fn lose_power(it: &mut Deployment<'_>, nodes: &[usize]) -> Checked<u64> {
     Ok(at)
 }
 
-/// All writes before a `WAITAOF` or a `SAVE` are kept.
+/// All writes before a `WAITAOF` or a `SAVE` are kept. So are those that are three seconds old with
+/// `sync everysec`, and all with `sync always`.
 fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
     it.await_burst();
     let kept_before = now();
@@ -333,14 +336,21 @@ fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
         matches!(replies::parts(&reply)[0], RespValue::Integer(1) | RespValue::Simple(_))
     };
     let expected = if it.recipe.is_cluster() { 6 - it.hosts.len() } else { 1 };
-    if primaries.len() == expected
-        && primaries.iter().all(|index| it.ask(*index, line).is_some_and(is_synced))
+    let syncs_each_second =
+        !it.recipe.has_any("sync client-durability") && !it.round.permits.contains(&DiskError);
+    if syncs_each_second && it.hosts.len() == 1 && it.rng.bool() {
+        it.sleep(&[3000]);
+    } else if primaries.len() != expected
+        || !primaries.iter().all(|index| it.ask(*index, line).is_some_and(is_synced))
     {
-        for _ in 0..it.rng.u8(..4) {
-            it.await_burst();
-            it.sleep(&[0, 5, 20]);
-        }
-        let at = lose_power(it, &Vec::from_iter(it.all()))?;
+        return it.excuse(line);
+    }
+    for _ in 0..it.rng.u8(..4) {
+        it.await_burst();
+        it.sleep(&[0, 5, 20]);
+    }
+    let at = lose_power(it, &Vec::from_iter(it.all()))?;
+    if !it.recipe.has_any("sync-always power-loss") || it.recipe.has("client-durability") {
         it.round.losses.push(PermittedLoss { kept_before, lost_after: at, at });
     }
     Ok(())

@@ -144,7 +144,8 @@ fn hide_pools(it: &mut Deployment<'_>) -> Checked {
     if !pools.is_empty() {
         it.start(victim);
         wait_for(|| match it.hosts[victim].node.take_exit() {
-            Some(_) => Ok(Ok(())),
+            Some(status) if status.code() == Some(1) => Ok(Ok(())),
+            Some(status) => Err(format!("an exit without a cause: {status}")),
             None if it.accepts_writes() => Err(format!("a start without a pool: {pools:?}")),
             None => Ok(Err("a start does not end".into())),
         })?;
@@ -166,7 +167,7 @@ fn change_dir(it: &mut Deployment<'_>) -> Checked {
 
 /// The server goes back to a snapshot, in one of the ways that the manual describes.
 fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
-    let Some((kept_before, lost_after)) = save(it) else { return Ok(()) };
+    let Some((kept_before, lost_after)) = save(it) else { return it.excuse("SAVE") };
     it.await_burst();
     let keeps_pools = it.rng.u8(..3) == 0 && !it.recipe.has("indexes");
     for line in ["ACL DELUSER app", "FLUSHALL", "FUNCTION FLUSH"].iter().filter(|_| keeps_pools) {

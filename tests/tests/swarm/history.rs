@@ -10,7 +10,7 @@ use eagle_shard::spec::CommandFlags;
 
 use crate::{
     Checked,
-    operation::Operation,
+    operation::{Operation, RequestForm},
     replies::{self, Permit},
 };
 
@@ -32,6 +32,8 @@ pub(crate) struct OperationRecord {
     pub ends_prefix: bool,
     /// It was found blocked at `sent`, so none of its keys had anything for it then.
     pub was_blocked: bool,
+    /// The test has sent `CLIENT UNBLOCK` for it, or its client has left.
+    pub was_unblocked: bool,
 }
 
 impl OperationRecord {
@@ -53,6 +55,7 @@ impl OperationRecord {
             is_optional,
             ends_prefix,
             was_blocked,
+            was_unblocked: false,
         }
     }
 }
@@ -100,8 +103,16 @@ impl Round {
             return Ok((!record.operation.is_read).then_some(record));
         };
         let Some(refused) = replies::first_refusal(result) else {
-            let is_aborted = *result == RespValue::Null;
-            return Ok((!is_aborted).then_some(record));
+            if *result == RespValue::Null && record.operation.form == RequestForm::Watched {
+                return Ok(None);
+            }
+            if record.operation.blocks_forever()
+                && !record.was_unblocked
+                && replies::parts(result) == [RespValue::Null]
+            {
+                return Err(format!("a command does not block: {record}"));
+            }
+            return Ok(Some(record));
         };
         if !replies::refusal(refused).is_some_and(|permit| self.permits.contains(&permit)) {
             return Err(format!("a refusal without a cause: {}\n{record}", replies::show(refused)));
@@ -116,7 +127,8 @@ impl Round {
             return Ok(None);
         }
         let has_written = commands.iter().any(|command| command.spec.writes());
-        if has_written && !self.permits.contains(&Permit::DiskError) {
+        let is_damaged = matches!(refused, RespValue::Error(line) if line.starts_with(b"IOERR"));
+        if has_written && !(is_damaged && self.permits.contains(&Permit::Damage)) {
             return Err(format!("a transaction ran in part: {}\n{record}", replies::show(refused)));
         }
         record.operation = record.operation.for_model().with_commands(commands);

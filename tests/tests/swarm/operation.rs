@@ -124,6 +124,11 @@ impl Operation {
             && self.commands[0].spec.flags.contains(CommandFlags::BLOCKING)
     }
 
+    pub(crate) fn blocks_forever(&self) -> bool {
+        let has_block_zero = self.commands[0].args.windows(2).any(|it| it == words("BLOCK 0"));
+        self.may_block() && (has_block_zero || self.commands[0].has_word("0.000"))
+    }
+
     /// The same for a server that has no other clients.
     pub(crate) fn for_model(&self) -> Self {
         let is_exec = self.may_block() || self.form == RequestForm::Watched;

@@ -50,7 +50,7 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
     }),
     event("snapshot", UNSHARDED, EventOverlap::Alone, &[], |it| {
         it.snapshot = save(it);
-        Ok(())
+        it.snapshot.map_or_else(|| it.excuse("SAVE"), |_| Ok(()))
     }),
     event("documents", UNSHARDED, EventOverlap::Any, &[], write_documents),
     event("previous-release", ALL, EventOverlap::Any, &[Outage], |it| {
@@ -124,7 +124,8 @@ fn change_secret(it: &mut Deployment<'_>) -> Checked {
 fn write_documents(it: &mut Deployment<'_>) -> Checked {
     let (primary, count) = (it.primary(), [30, 2 * DOCUMENTS][it.rng.usize(..2)]);
     let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
-    let mut requests = vec![words("FT.CREATE docs PREFIX 1 doc: SCHEMA t TAG")];
+    it.has_index |= it.succeeds(primary, "FT.CREATE docs PREFIX 1 doc: SCHEMA t TAG");
+    let mut requests = Vec::new();
     for _ in 0..count {
         let [key, other] = [(); 2].map(|()| format!("doc:{}", it.rng.usize(..DOCUMENTS)));
         requests.push(words(&match it.rng.u8(..20) {

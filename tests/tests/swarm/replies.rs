@@ -12,12 +12,13 @@ pub(crate) enum Permit {
     Outage,
     /// Connections end.
     Disconnect,
-    /// A server exits with an error.
+    /// A fault kills a server at an unknown time.
     Exit,
     Redirect,
     NoMemory,
-    /// Also in the middle of a transaction.
     DiskError,
+    /// A record cannot be read, also in the middle of a transaction.
+    Damage,
     Busy,
     NoRights,
     /// A client may be connected to a primary that has become a plain replica.
@@ -32,6 +33,7 @@ const REFUSALS: &[(&str, Permit)] = &[
     ("NOREPLICAS", Permit::Outage),
     ("READONLY", Permit::Outage),
     ("ERR the server is shutting down", Permit::Outage),
+    ("ERR the node ends", Permit::Outage),
     ("UNBLOCKED force", Permit::Outage),
     ("ERR Node ", Permit::Outage),
     ("MOVED", Permit::Redirect),
@@ -55,7 +57,7 @@ pub(crate) const UNJUDGED: RespValue = RespValue::Push(Vec::new());
 
 /// Commands whose elements may come in any order.
 const UNORDERED: &str =
-    "smembers sinter sunion sdiff hkeys hvals keys  ts.queryindex ts.mget ts.mrange \
+    "spop smembers sinter sunion sdiff hkeys hvals keys  ts.queryindex ts.mget ts.mrange \
     ts.mrevrange
     geosearch georadius georadius_ro georadiusbymember georadiusbymember_ro";
 /// Commands that choose their elements at random. Only the number of those is compared.

@@ -89,12 +89,17 @@ struct SearchEntry {
 fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<SearchEntry>>> {
     let mut records = Vec::new();
     let own = round.records.iter().filter(|it| it.operation.cell.is_none_or(|id| id == cell.id));
+    let mut incomplete = HashSet::new();
     for record in own {
+        let connection = record.connection;
         let is_lost = |loss: &PermittedLoss| (loss.lost_after..loss.at).contains(&record.sent);
         let record = round.without_refusals(record.clone())?;
         let Some(mut record) = record.filter(|_| !round.losses.iter().any(is_lost)) else {
+            incomplete.insert(connection);
             continue;
         };
+        // An audit that was refused in part has not read all state.
+        record.operation.ends_audit &= !incomplete.contains(&connection);
         let next_loss = round.losses.iter().map(|loss| loss.at).find(|at| *at > record.sent);
         record.ended = record.ended.min(next_loss.unwrap_or(u64::MAX));
         if !follow_random_choices(&mut record) {
@@ -142,10 +147,9 @@ fn follow_random_choices(record: &mut OperationRecord) -> bool {
         if members.is_empty() {
             continue;
         }
-        // With fewer members than it has asked for, the set must be gone.
-        *reply =
-            if is_whole { RespValue::Integer(members.len() as i64) } else { replies::UNJUDGED };
+        // With fewer members than it has asked for, the model must pop the same ones.
         if is_whole {
+            *reply = RespValue::Integer(members.len() as i64);
             let args = [words("SREM"), vec![command.args[1].clone()], members].concat();
             *command = Command::find(args).expect("a command");
         }

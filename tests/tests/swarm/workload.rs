@@ -298,7 +298,9 @@ impl<'a> Workload<'a> {
     fn close(&mut self, client: Client) -> Checked {
         let has_left = !matches!(client.departure, None | Some(Departure::StopReading(_)));
         let may = |permit| self.permits.contains(&permit);
-        if client.id.is_some() && !has_left && !may(Permit::Outage) && !may(Permit::Disconnect) {
+        // A client closes by itself on a replica.
+        let was_dropped = client.id.is_some() || !client.has_greeting();
+        if was_dropped && !has_left && !may(Permit::Outage) && !may(Permit::Disconnect) {
             return Err(format!("a connection has ended without a cause\n#{}", client.number));
         }
         // Requests that are on their way can still run, until the server has dropped the client.
@@ -356,6 +358,9 @@ impl<'a> Workload<'a> {
                 };
                 let reply = Connection::open(port, 2)
                     .and_then(|mut it| it.call(&format!("CLIENT UNBLOCK {id}")));
+                // It may have reached any operation that this client has sent.
+                client.is_unblocked = true;
+                let record = client.oldest().expect("it waits");
                 // A read of a consumer group has had an effect before.
                 if reply == Some(RespValue::Integer(1))
                     && !record.operation.commands[0].has_word("GROUP")

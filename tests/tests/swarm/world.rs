@@ -133,6 +133,11 @@ impl World<'_> {
                 .advance(Duration::from_millis(steps_ms[rng.usize(..steps_ms.len())]));
         }
         if recipe.has("backup") {
+            // The backup must have this round, whatever has happened before.
+            copies::await_backup(&mut self.deployment)?;
+            self.deployment.clock.advance(Duration::from_millis(107));
+            self.run_round(&[], false)?;
+            self.deployment.clock.advance(Duration::from_millis(107));
             let permits =
                 Vec::from_iter(self.rounds.iter().flat_map(|round| round.permits.clone()));
             self.deployment.round.permits = self.permits.clone();
@@ -155,6 +160,7 @@ impl World<'_> {
         if permits.contains(&Permit::DiskError) {
             // The server may find the damage, or restart itself, at any later time.
             self.permits.extend([Permit::Outage, Permit::Exit, Permit::DiskError]);
+            self.permits.extend(permits.get(&Permit::Damage));
         }
         self.workload.permits = permits.clone();
         self.deployment.round = Round { wall_ms, permits, ..Round::default() };
