@@ -169,6 +169,7 @@ fn confirm_subscription(
 
 fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
     for name in call.args.from(1) {
+        call.session.start_feed(call.now);
         core.subscribe(call.session, subscription_kind, name);
         confirm_subscription(call, subscription_kind, Some(name));
     }

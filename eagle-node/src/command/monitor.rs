@@ -19,6 +19,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     if call.session.keys_are_locked() {
         return Err(Error::Message("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
+    call.session.start_feed(call.now);
     Ok(if core.add_monitor(call.session) { StartOutcome::FanOut } else { StartOutcome::Replied })
 }
 

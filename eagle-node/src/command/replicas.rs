@@ -107,20 +107,25 @@ fn attach_replica(
     if call.session.is_replica() {
         return Ok(());
     }
-    let is_replica = !core.config().replica.primary.is_empty();
-    if is_replica && !core.shared().primary_link.is_up() {
+    if !core.config().replica.primary.is_empty() && !core.shared().primary_link.is_up() {
         return Err(Error::Message("NOMASTERLINK Can't SYNC while not connected with my master"));
     }
-    if is_replica && core.may_have_revoked(call.session, call.now) {
-        return Err(Error::Message(
-            "NOMASTERLINK This node has not caught up with the shared users",
-        ));
-    }
+
     if !is_primary_of_caller(core, call) {
         return Err(Error::Message(
             "NOMASTERLINK This node is not the present primary of the group",
         ));
     }
+    // Until an upgrade is finalized, a member has no key, and logs in as a user.
+    let (node, view) = (call.session.handshake().node, core.shared().cluster.view());
+    let is_member = call.session.is_of_node()
+        || node.zip(view).is_some_and(|(node, view)| view.public_key_of(node).is_none());
+    if !is_member && core.may_have_revoked(call.session, call.now) {
+        return Err(Error::Message(
+            "NOMASTERLINK This node has not caught up with the shared users",
+        ));
+    }
+    call.session.start_feed(call.now);
     core.attach_replica(call.session, position);
     Ok(())
 }

@@ -154,11 +154,13 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         call.reply.error_bytes(&[&line[..], rest].concat());
         return Ok(StartOutcome::Replied);
     }
+
     let is_broadcast = options.tracking.mode == TrackingMode::Broadcast;
     if is_broadcast && (current.is_none() || options.redirect.is_some()) {
         // Tells all cores that this one has gained a `BCAST` client; `false` takes that back.
         core.announce_bcast_client(true);
     }
+    call.session.start_feed(call.now);
     if options.redirect.is_none() {
         start_tracking(core, call.session, std::mem::take(&mut options.tracking));
         if !is_broadcast {

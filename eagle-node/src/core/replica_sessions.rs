@@ -45,7 +45,7 @@ impl Core {
         psync_position: Option<(String, i64)>,
     ) {
         session.set_reply_mode(MuteMode::All);
-        session.start_feed();
+
         let peer_ip = match &session.peer {
             PeerAddr::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
             _ => String::new(),

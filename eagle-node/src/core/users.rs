@@ -62,7 +62,7 @@ fn has_feed(session: &Session) -> bool {
     session.is_subscriber()
         || session.is_monitor()
         || session.tracking.is_some()
-        || session.is_replica() && session.user.name() != acl::NODE_USER
+        || session.is_replica() && !session.is_of_node()
 }
 
 /// Whether a session may have started something that the changes since `before` would have refused,

@@ -450,6 +450,7 @@ mod tests {
 
     #[test]
     fn an_open_default_user_admits_no_other_host_for_any_password() {
+        // The members may still have an earlier password in their configuration.
         let admission = BusAdmission::new(|| Arc::new(Config::default()), || true);
         let login =
             PlainLogin { user: DEFAULT_USER.to_vec(), password: SecretBytes(b"old".to_vec()) };

@@ -234,6 +234,7 @@ impl Session {
                 is_user_stale: false,
                 must_reconnect: false,
                 feed_us: 0,
+                was_refreshed: false,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,
@@ -426,8 +427,13 @@ impl Session {
     }
 
     /// Records that it starts a subscription, `MONITOR`, tracking or `PSYNC`.
-    pub(crate) fn start_feed(&mut self) {
-        self.access.feed_us = self.activity.active_us;
+    pub(crate) fn start_feed(&mut self, now: TurnTime) {
+        self.access.feed_us = now.mono_us;
+    }
+
+    /// Whether it belongs to this node or to another, so that no change of users concerns it.
+    pub(crate) fn is_of_node(&self) -> bool {
+        self.is_internal() || self.user.name() == NODE_USER
     }
 
     fn login_record(&self) -> Option<LoginRecord> {
@@ -438,16 +444,19 @@ impl Session {
 
     /// Whether it would keep its user and its subscriptions after [`Self::refresh_user`].
     pub(crate) fn would_stay_connected(&self, acl: &Acl) -> bool {
-        let user = acl.verify_login(&self.user, || self.login_record());
-        self.user.name() == NODE_USER || user.is_some_and(|user| self.has_only_channels_of(user))
+        self.is_of_node()
+            || acl
+                .verify_login(&self.user, || self.login_record())
+                .is_some_and(|user| self.has_only_channels_of(user))
     }
 
     /// Refreshes its user from the ACL. Returns false if it has lost its user, and must be closed.
     #[must_use]
     pub fn refresh_user(&mut self, acl: &Acl) -> bool {
-        if self.is_internal() || self.user.name() == NODE_USER {
+        if self.is_of_node() {
             return true;
         }
+        self.access.was_refreshed = true;
         let Some(user) = acl.verify_login(&self.user, || self.login_record()) else {
             // A running command checks its permissions again. No user of an ACL has this ID.
             self.log_in(&Arc::new(AclUser::new(self.user.name(), u64::MAX, ChannelDefault::None)));

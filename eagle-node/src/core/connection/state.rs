@@ -50,6 +50,8 @@ pub(crate) struct AccessState {
     pub(crate) must_reconnect: bool,
     /// When it has last asked for what other clients do, in monotonic microseconds.
     pub(crate) feed_us: u64,
+    /// The users have changed since it connected.
+    pub(crate) was_refreshed: bool,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

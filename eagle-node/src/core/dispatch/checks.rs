@@ -177,10 +177,11 @@ impl Core {
         now: TurnTime,
     ) {
         let is_denied = |index: &&u32| {
-            !self.is_still_allowed(self.ongoing.fan_outs[**index as usize].conn, **index)
+            let conn = self.ongoing.fan_outs[**index as usize].conn;
+            self.sessions.get(conn).is_some_and(|it| it.access.was_refreshed)
+                && !self.is_still_allowed(conn, **index)
         };
-        if locks.may_have_waited()
-            && locks.error_reply.is_none()
+        if locks.error_reply.is_none()
             && let Some(index) = commands.iter().find(is_denied)
         {
             locks.error_reply = self.recheck_command(*index, now);

@@ -336,7 +336,7 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     eagle_pmem::reached!("connection_moved");
     let Arrival { session, socket, subscriptions, script_counts, .. } = arrival;
     let mut session: Box<Session> = Box::new(session.with_script(None));
-    let feed_us = session.access.feed_us;
+
     for (kind, name) in &subscriptions {
         core.subscribe(&mut session, *kind, name);
     }
@@ -344,7 +344,7 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     if let Some(tracking) = arrival.tracking {
         core.enable_tracking(&mut session, *tracking);
     }
-    session.access.feed_us = feed_us;
+
     // If this core is behind instead, it refreshes the user with all others.
     let has_missed_change = arrival.config_version < core.config_version;
     if has_missed_change

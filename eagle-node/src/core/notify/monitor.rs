@@ -84,7 +84,7 @@ impl Core {
         let is_new = !session.options.is_monitor;
         if is_new {
             session.options.is_monitor = true;
-            session.start_feed();
+
             self.metrics.monitor.clients.push(session.conn);
             self.shared.monitors.update(self.id, |count| count + 1);
         }

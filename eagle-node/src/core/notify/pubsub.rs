@@ -91,7 +91,6 @@ impl Core {
 
     /// Subscribes a client to a channel or pattern.
     pub(crate) fn subscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
-        session.start_feed();
         let channels = &mut self.ongoing.channels;
         if session.subscriptions.is_none() {
             channels.subscriber_count += 1;

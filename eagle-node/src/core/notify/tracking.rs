@@ -115,7 +115,6 @@ impl Core {
     /// Enables tracking for a client, or changes its settings. A `BCAST` client must already have
     /// been announced. See `announce_bcast_client`.
     pub(crate) fn enable_tracking(&mut self, session: &mut Session, mut tracking: ClientTracking) {
-        session.start_feed();
         let before = session.tracking.take().unwrap_or_default();
         let mut prefixes = before.prefixes;
         for prefix in std::mem::take(&mut tracking.prefixes) {

@@ -84,7 +84,7 @@ impl ClusterView {
         NodeKey::is_login_password(password, self.me, |node| self.public_key_of(node))
     }
 
-    fn public_key_of(&self, node: NodeId) -> Option<&NodePublicKey> {
+    pub(crate) fn public_key_of(&self, node: NodeId) -> Option<&NodePublicKey> {
         self.topology.public_key_of(node).or_else(|| self.links.get(&node)?.public_key.as_ref())
     }
 

@@ -3,6 +3,7 @@
 use std::{fs, sync::Arc, thread};
 
 use eagle_node::acl::password::PasswordHash;
+use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::text,
     is_long,
@@ -187,7 +188,7 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
 #[test]
 fn a_deleted_user_hears_nothing_while_its_script_runs() {
     // The script locks only its own key, so that others are served.
-    let server = ServerProcess::eagledb(&["--shards", "4", "--busy-reply-threshold", "3600000"]);
+    let server = ServerProcess::eagledb(&["--shards", "4", "--busy-reply-threshold", "1"]);
     let [mut admin, mut app] = [(); 2].map(|()| RawClient::connect(server.address()));
     admin.call(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all"]);
     app.call(&["HELLO", "3", "AUTH", "app", "pw"]);
@@ -196,9 +197,9 @@ fn a_deleted_user_hears_nothing_while_its_script_runs() {
     wait_until("the script runs", || {
         text(&admin.call(&["CLIENT", "LIST"])).contains("cmd=eval_ro")
     });
-    admin.call(&["ACL", "DELUSER", "app"]);
-    admin.call(&["PUBLISH", "news", "secret"]);
-    admin.call(&["SCRIPT", "KILL"]);
+    assert_eq!(admin.call(&["ACL", "DELUSER", "app"]), RespValue::Integer(1));
+    assert_eq!(admin.call(&["PUBLISH", "news", "secret"]), RespValue::Integer(1));
+    wait_until("the script is killed", || text(&admin.call(&["SCRIPT", "KILL"])) == "OK");
     assert!(text(&app.reply().expect("a reply")).contains("killed") && app.reply().is_err());
 }
 
