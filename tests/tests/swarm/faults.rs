@@ -14,7 +14,7 @@ use crate::{
     deployment::{Deployment, NODE_TIMEOUT_MS},
     folders,
     history::PermittedLoss,
-    operation::now,
+    operation::{encode_all, now, words},
     operators,
     recipe::{ALL, CLUSTERS, GROUP, REPLICAS, SINGLE, Shapes, UNSHARDED, WITH_FAILOVER},
     replies::{
@@ -140,9 +140,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         Ok(())
     }),
     event("stalled-reader", UNSHARDED, EventOverlap::Any, &[], stall_reader),
-    event("script-kill", UNSHARDED, EventOverlap::Any, &[Busy], |it| {
-        during_burst(it, &["SCRIPT KILL", "FUNCTION KILL", "SCRIPT KILL", "FUNCTION KILL"])
-    }),
+    event("script-kill", UNSHARDED, EventOverlap::Any, &[Busy], kill_scripts),
     event("replica-kill", REPLICAS | WITH_FAILOVER, EventOverlap::Any, &[Outage], |it| {
         let lines = ["DEBUG CHANGE-REPL-ID", "CLIENT KILL TYPE replica"];
         let first = it.rng.usize(..2);
@@ -157,6 +155,27 @@ pub(crate) fn during_burst(it: &mut Deployment<'_>, lines: &[&str]) -> Checked {
         it.await_burst();
         it.ask(victim, line);
     }
+    Ok(())
+}
+
+/// Kills whatever script runs. One of its own takes long enough for that.
+fn kill_scripts(it: &mut Deployment<'_>) -> Checked {
+    const LOOP: &str = "for\ti=1,2e7\tdo\tend";
+    let victim = it.victim();
+    let Some(mut slow) = Connection::open(it.node(victim).port, 2) else { return Ok(()) };
+    let library =
+        format!("#!lua\tname=slow\nredis.register_function('slow',function(){LOOP}\tend)");
+    let (request, kill) =
+        match it.rng.bool() && it.succeeds(victim, &format!("FUNCTION LOAD REPLACE {library}")) {
+            true => ("FCALL slow 0".to_owned(), "FUNCTION KILL"),
+            false => (format!("EVAL {LOOP} 0"), "SCRIPT KILL"),
+        };
+    slow.exchange(&encode_all(&[words(&request)]), 0);
+    for _ in 0..4 {
+        it.await_burst();
+        it.ask(victim, kill);
+    }
+    slow.read();
     Ok(())
 }
 
@@ -193,8 +212,8 @@ fn kill_during_start(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-/// The action happens later in the round. The marks that this node has not reached yet are preferred,
-/// because a frequent one would always come first.
+/// The action happens later in the round. The marks that this node has not reached yet are
+/// preferred, because a frequent one would always come first.
 fn arm_marks(it: &mut Deployment<'_>, action: MarkAction) -> Checked {
     let (victim, frequent_percent) = (it.victim(), [0, 0, 20][it.rng.usize(..3)]);
     for (mark, name) in MARKS.iter().enumerate() {
@@ -368,13 +387,13 @@ fn storage_fault(it: &mut Deployment<'_>, fault: &str, times_ms: &[u64]) -> Chec
     Ok(())
 }
 
-/// Writes until that is refused, or 30 MB. The values expire after the round.
+/// Writes to one shard until that is refused, or 9 MB. The values expire after the round.
 fn fill_pools(it: &mut Deployment<'_>) {
     let (primary, value, mut refusals) = (it.primary(), "f".repeat(100_000), 0);
     let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return };
     connection.set_timeout(Duration::from_secs(2));
-    for nth in 0..300 {
-        let Some(reply) = connection.call(&format!("SET filler{nth} {value} PX 100")) else {
+    for nth in 0..90 {
+        let Some(reply) = connection.call(&format!("SET {{b}}filler{nth} {value} PX 100")) else {
             return;
         };
         refusals += usize::from(replies::refusal(&reply).is_some_and(|it| it != Permit::Redirect));

@@ -106,11 +106,19 @@ impl Round {
             if *result == RespValue::Null && record.operation.form == RequestForm::Watched {
                 return Ok(None);
             }
-            if record.operation.blocks_forever()
-                && !record.was_unblocked
-                && replies::parts(result) == [RespValue::Null]
-            {
+            let has_timed_out =
+                record.operation.may_block() && replies::parts(result) == [RespValue::Null];
+            // A server that stops ends the wait too.
+            let may_end = record.was_unblocked || self.permits.contains(&Permit::Outage);
+            if has_timed_out && record.operation.blocks_forever() && !may_end {
                 return Err(format!("a command does not block: {record}"));
+            }
+            // A timeout waits for no sync or replica, so it may show a removal that is then lost.
+            let may_be_early = self.permits.contains(&Permit::Outage)
+                && !record.was_blocked
+                && !record.operation.commands[0].has_word("GROUP");
+            if has_timed_out && may_be_early {
+                return Ok(None);
             }
             return Ok(Some(record));
         };

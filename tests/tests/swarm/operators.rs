@@ -189,12 +189,16 @@ const INSPECTIONS: &str = "\
     FUNCTION LOAD REPLACE #!lua\tname=i\nredis.register_function{function_name='i',\
     callback=function()end,flags={'no-writes'}}; FCALL_RO i 0; \
     CONFIG SET latency-monitor-threshold 1; DEBUG SLEEP 0.002; LATENCY GRAPH command; \
+    CLUSTER REPLICAS $id; CLUSTER SLAVES $id; CLUSTER COUNT-FAILURE-REPORTS $id; CLUSTERSCAN 0; \
+    CLUSTER SLOT-STATS SLOTSRANGE 0 1; \
     UPGRADE FINALIZE";
 
 /// Sends commands that concern no cell. They must get a reply, and disturb nobody.
 fn inspect(it: &mut Deployment<'_>) -> Checked {
     let victim = it.victim();
     let fixed = INSPECTIONS.replace("$sha", "930269f31393d0be681588b6ab08dccee7d6bb67");
+    let id = if it.recipe.is_cluster() { it.id(victim) } else { "none".into() };
+    let fixed = fixed.replace("$id", &id);
     let drawn =
         (0..100).map(|_| vec![CommandMix::inspection(&it.vocabulary.commands, &mut it.rng)]);
     let sessions = Vec::from_iter(drawn.chain([fixed.split("; ").map(words).collect()]));

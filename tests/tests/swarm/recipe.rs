@@ -12,7 +12,7 @@ use crate::{
     faults::{FAULTS, RoundEvent},
     folders::FOLDER_EVENTS,
     operators::OPERATORS,
-    replies::lists,
+    replies::{Permit, lists},
     themes::THEMES,
 };
 
@@ -214,8 +214,12 @@ impl Recipe {
         recipe.add_some(themes.collect(), 1..=6, &mut rng);
         recipe.add_some(directives::drawable().collect(), 0..=30, &mut rng);
         recipe.ingredients.extend(directives::FREQUENT.split(' ').filter(|_| rng.u8(..3) == 0));
+        // Only the other worlds are judged without any permit for refusals.
+        let has_outages = rng.u8(..5) > 0;
         for (events, count) in [(FAULTS, 0..=5), (OPERATORS, 1..=5), (FOLDER_EVENTS, 0..=3)] {
             let events = events.iter().filter(|event| event.shapes & shape != 0);
+            let events =
+                events.filter(|event| has_outages || !event.permits.contains(&Permit::Outage));
             recipe.add_some(events.map(|event| event.name).collect(), count, &mut rng);
         }
         for row in COMPANIONS {

@@ -57,7 +57,7 @@ pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked
             has_fitted: vec![false; entries.len()],
             mismatches: Vec::new(),
         };
-        statistics::count("searches");
+        statistics::add("searches", u64::from(number <= cell.last_round));
         search.model.add_messages(&mut Messages::new());
         match search.extend(&Messages::new(), &round.losses) {
             Ok(true) => path = search.path,
