@@ -34,7 +34,10 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
         let must_reconnect = must_reconnect(session, &core.config, before);
         if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
             session.access.is_user_stale = true;
-            session.access.must_reconnect |= must_reconnect || !session.would_stay_connected(&acl);
+            // The rest of it could start to listen with permissions that it has lost long ago.
+            let is_outdated = !session.is_of_node() && !acl.is_login_current(&session.user);
+            session.access.must_reconnect |=
+                must_reconnect || is_outdated || !session.would_stay_connected(&acl);
             // The replication thread would send it the stream for as long as its script runs.
             if session.access.must_reconnect && session.is_replica() {
                 to_close.push((session.conn, false));
