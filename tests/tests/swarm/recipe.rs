@@ -113,6 +113,7 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
         "others change libraries and indexes within an EXEC, and replicas in another order",
     ),
     ("shards message-order", "subscribers differ, and get a script's messages apart"),
+    ("shards functions", "a pipelined FCALL finds its function before the earlier commands run"),
     ("shards function-scopes", "a replaced function runs with the locks of the old one"),
     ("save-before-power-loss", "a snapshot can have writes that the pools lack"),
     ("bad-byte", "damage in the last synced records counts as an unfinished write"),
