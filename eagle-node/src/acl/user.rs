@@ -39,6 +39,14 @@ pub struct AclUser {
 }
 
 impl AclUser {
+    /// The ID that no user of an ACL has.
+    pub const NO_ID: u64 = u64::MAX;
+
+    /// What remains of a deleted user while its commands end. It has no permissions.
+    pub(crate) fn deleted(name: &[u8]) -> Self {
+        Self::new(name, Self::NO_ID, ChannelDefault::None)
+    }
+
     /// A disabled user without permissions.
     #[must_use]
     pub fn new(name: &[u8], id: u64, channels: ChannelDefault) -> Self {

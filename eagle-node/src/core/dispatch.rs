@@ -19,6 +19,7 @@ mod incoming;
 pub(crate) mod internal;
 mod node_command;
 pub(crate) mod paths;
+pub(crate) mod recheck;
 mod route;
 pub(crate) mod streamed_value;
 mod timing;
@@ -598,7 +599,8 @@ impl Core {
             durability: self.engine.durability_level(session.options.durability),
             slot_check: session.slot_check,
             has_unchecked_keys: session.script.as_ref().is_some_and(|it| it.has_unchecked_keys),
-            acl_version: self.config_version,
+            user_id: session.access.user_id,
+            config_version: self.config_version,
             ..RequestMeta::plain(row.spec, session.db, session.protocol)
         }
     }

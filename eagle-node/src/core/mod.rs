@@ -261,7 +261,11 @@ impl Core {
             CoreEvent::BufferFilled { conn, buffer, bytes } => {
                 self.on_buffer_filled(conn, buffer, bytes, now);
             }
-            CoreEvent::Message { from, message } => self.on_message(from, message, now),
+            CoreEvent::Message { from, message } => {
+                // It may grant locks to a transaction, which then keeps its permissions.
+                self.refresh_shared_users(now);
+                self.on_message(from, message, now);
+            }
             CoreEvent::Sent { conn, bytes } => self.sessions.on_sent(conn, bytes, now),
             CoreEvent::Accepted { conn, peer, fd } => self.on_accepted(conn, peer, fd, now),
             CoreEvent::CertificateVerified { conn, names } => self.on_certificate(conn, names, now),
@@ -588,10 +592,8 @@ impl Core {
         let before = self.config.clone();
         (self.config_version, self.config) = self.shared.config();
         self.engine.configure(&self.config);
-        let have_users_changed = !Arc::ptr_eq(&before.acl, &self.config.acl);
-        self.ongoing.blocked_clients.update_acl_version(self.config_version, have_users_changed);
-        if have_users_changed {
-            users::refresh_session_users(self, &before.acl);
+        if !Arc::ptr_eq(&before.acl, &self.config.acl) {
+            users::review_sessions(self, &before.acl);
         }
         let primary = &self.config.replica.primary;
         if !primary.is_empty() && *primary != before.replica.primary {

@@ -9,6 +9,7 @@ use crate::{
             keys::BlockedClients, pause_state::PauseState, table::ParkedTable,
             timers::DelayedReplies,
         },
+        dispatch::recheck::NewestUsers,
         jobs::BackgroundJob,
         notify::tables::{ChannelTable, KeyspaceEvents, TrackingTable},
         offload::{OffloadArgsInInput, OffloadQueue},
@@ -57,6 +58,8 @@ pub(crate) struct OngoingWork {
     pub disk_waits: DiskWaits,
     /// Commands of the current batch that will lock their keys together.
     pub sharded_batch: Option<ShardedBatch>,
+    /// The users for commands that are checked again.
+    pub newest_users: NewestUsers,
     /// The client pause state.
     pub pause: PauseState,
     /// Delayed replies.

@@ -1,4 +1,8 @@
 //! A core's part in access control: the users of its sessions, and its ACL log.
+//!
+//! [`review`] decides what a change of the users means for a session. It runs at each change, when
+//! a session arrives from a core that was behind, and when a transaction with outdated permissions
+//! ends. A *feed* gives a client what others do: a subscription, `MONITOR`, tracking or `PSYNC`.
 
 use std::sync::Arc;
 
@@ -15,7 +19,7 @@ use crate::{
     core::{
         Core,
         cluster::failover_group,
-        connection::{Session, StopReason, client_info},
+        connection::{Session, StopReason, client_info, state::UserState},
         dispatch::context::DispatchFlow,
         hold,
     },
@@ -23,34 +27,74 @@ use crate::{
     table::CommandRow,
 };
 
-/// Updates each session's user, and closes sessions that have lost it. A session that
-/// deleted its own user gets its reply first. A running transaction keeps its permissions until it
-/// ends, unless it changes them itself.
-pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
-    let acl = core.config.acl.clone();
+/// What a change of the users means for a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SessionVerdict {
+    /// It stays connected.
+    Stays,
+    /// Its login holds. But it may have started something that the change would have refused, had
+    /// the node known it in time.
+    Reconnects,
+    /// It has lost its user, its login, or a channel to which it has subscribed.
+    Revoked,
+}
+
+impl SessionVerdict {
+    pub(super) fn closes(self) -> bool {
+        self != Self::Stays
+    }
+}
+
+/// Judges a session by the changes since `before`, and gives it its user's present permissions
+/// unless it `keeps_permissions`. The caller closes it.
+pub(super) fn review(
+    session: &mut Session,
+    config: &Config,
+    before: &acl::Acl,
+    keeps_permissions: bool,
+) -> SessionVerdict {
+    if session.is_of_node() {
+        return SessionVerdict::Stays;
+    }
+    let acl = &config.acl;
+    let user = acl.verify_login(&session.user, || session.login_record());
+    let user = user.filter(|user| session.has_only_channels_of(user));
+    // The feed may be that of another user, as whom it was logged in then.
+    let must_reconnect = session.access.user_state == UserState::Closing
+        || has_feed(session) && acl.has_late_change(before, session.access.feed_started_us)
+        || has_missed_certificate_user(session, config, before);
+    let (verdict, state) = match user {
+        None => (SessionVerdict::Revoked, UserState::Closing),
+        Some(_) if must_reconnect => (SessionVerdict::Reconnects, UserState::Closing),
+        Some(user) if keeps_permissions && !Arc::ptr_eq(user, &session.user) => {
+            (SessionVerdict::Stays, UserState::Outdated)
+        }
+        Some(_) => (SessionVerdict::Stays, UserState::Current),
+    };
+    session.access.user_state = state;
+    if !keeps_permissions {
+        session.update_user(user, acl);
+    }
+    verdict
+}
+
+/// Reviews all sessions after a change of the users.
+pub(super) fn review_sessions(core: &mut Core, before: &acl::Acl) {
     let mut to_close: Vec<(ConnId, bool)> = Vec::new();
     for session in core.sessions.all.connections_mut() {
-        let changes_acl = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
-        let must_reconnect = must_reconnect(session, &core.config, before);
-        if session.is_in_transaction() && !session.activity.last_command.is_some_and(changes_acl) {
-            session.access.is_user_stale = true;
-            // The rest of it could start to listen with permissions that it has lost long ago.
-            let is_outdated = !session.is_of_node() && !acl.is_login_current(&session.user);
-            session.access.must_reconnect |=
-                must_reconnect || is_outdated || !session.would_stay_connected(&acl);
-            // The replication thread would send it the stream for as long as its script runs.
-            if session.access.must_reconnect && session.is_replica() {
-                to_close.push((session.conn, false));
-            }
-            continue;
-        }
-        let is_valid = session.refresh_user(&acl) && session.may_keep_subscriptions();
-        if !is_valid || must_reconnect {
-            session.access.must_reconnect = true;
-            let is_executing =
-                session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
-            to_close.push((session.conn, (is_valid || is_executing) && !session.is_replica()));
-        }
+        let changes_users = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
+        let is_author = session.activity.last_command.is_some_and(changes_users);
+        let keeps_permissions = session.is_in_transaction() && !is_author;
+        let after_replies = match review(session, &core.config, before, keeps_permissions) {
+            SessionVerdict::Stays => continue,
+            // The replication thread would go on sending it the stream.
+            _ if session.is_replica() => false,
+            _ if keeps_permissions => continue,
+            SessionVerdict::Reconnects => true,
+            // Any other command that still waits could read later writes.
+            SessionVerdict::Revoked => is_author && session.stop_reason == StopReason::Barrier,
+        };
+        to_close.push((session.conn, after_replies));
     }
     for (conn, after_replies) in to_close {
         core.kill_client(conn, after_replies);
@@ -60,19 +104,31 @@ pub(super) fn refresh_session_users(core: &mut Core, before: &acl::Acl) {
     }
 }
 
-/// Whether it gets what other clients do, by a command that it has sent earlier.
+/// Applies the changes of the users that a transaction has missed.
+#[inline]
+pub(super) fn review_after_transaction(session: &mut Session, config: &Config) {
+    if session.access.user_state != UserState::Current
+        && review(session, config, &config.acl, false).closes()
+    {
+        session.close_after_replies();
+    }
+}
+
+impl Session {
+    /// Records that it starts a feed. That must not outlast permissions which it has lost.
+    pub(crate) fn start_feed(&mut self, now: TurnTime) {
+        self.access.feed_started_us = now.mono_us;
+        if self.access.user_state == UserState::Outdated {
+            self.access.user_state = UserState::Closing;
+        }
+    }
+}
+
 fn has_feed(session: &Session) -> bool {
     session.is_subscriber()
         || session.is_monitor()
         || session.tracking.is_some()
-        || session.is_replica() && !session.is_of_node()
-}
-
-/// Whether a session may have started something that the changes since `before` would have refused,
-/// had the node known them in time. It may have logged in as another user since.
-pub(super) fn must_reconnect(session: &Session, config: &Config, before: &acl::Acl) -> bool {
-    has_missed_certificate_user(session, config, before)
-        || has_feed(session) && config.acl.has_late_change(before, session.access.feed_us)
+        || session.is_replica()
 }
 
 /// Whether a client's certificate names another user, which the node has just learned of and should
@@ -220,5 +276,34 @@ impl Core {
     /// The ACL log of this core.
     pub fn acl_log_mut(&mut self) -> &mut acl::log::AclLog {
         &mut self.metrics.acl_log
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::origin::{NO_CLIENT, PeerAddr};
+
+    #[test]
+    fn a_late_change_closes_only_clients_that_have_logged_in_since() {
+        // The node was current until the time 100. The primary's stream has no login.
+        let (client, stream) =
+            (PeerAddr::Unix { path: String::new() }, PeerAddr::Internal { holds_locks: false });
+        for (peer, mono_us, expected) in [
+            (&client, 50, SessionVerdict::Stays),
+            (&client, 150, SessionVerdict::Revoked),
+            (&stream, 150, SessionVerdict::Stays),
+        ] {
+            let (before, mut after) = (acl::Acl::default(), acl::Acl::default());
+            after.replace_user(b"default", b"user default on >new", Some(100)).unwrap();
+            let config = Config { acl: after.into(), ..Config::default() };
+            for keeps_permissions in [false, true] {
+                let now = TurnTime { mono_us, ..TurnTime::default() };
+                let mut session = Session::new(NO_CLIENT, 1, peer.clone(), 0, &before, now);
+                let verdict = review(&mut session, &config, &before, keeps_permissions);
+                assert_eq!(verdict, expected, "{peer:?} {mono_us}");
+                assert_eq!(session.accepts_pushes(), !expected.closes());
+            }
+        }
     }
 }

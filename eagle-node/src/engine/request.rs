@@ -166,8 +166,10 @@ pub struct RequestMeta {
     /// It is a script's call with undeclared keys of a slot that migrates key by key. Their core
     /// checks that they are on this node.
     pub has_unchecked_keys: bool,
-    /// The configuration version under which its permissions were checked.
-    pub acl_version: u64,
+    /// The user whose permissions were checked, or [`AclUser::NO_ID`].
+    pub user_id: u64,
+    /// The version of the configuration at that check.
+    pub config_version: u64,
     /// For a lock request: an estimate of what the command will write on that shard.
     pub write_estimate: WriteSize,
 }
@@ -216,7 +218,8 @@ impl RequestMeta {
             durability: DurabilityLevel::Written,
             slot_check: SlotCheck::Unchecked,
             has_unchecked_keys: false,
-            acl_version: 0,
+            user_id: AclUser::NO_ID,
+            config_version: u64::MAX,
             write_estimate: WriteSize::default(),
         }
     }
@@ -349,6 +352,8 @@ pub enum RequestKind {
     ReclaimMemory,
     /// Resume the connection, which has moved to the receiving core. No response.
     ResumeMoved,
+    /// Record in the ACL log that the shard has denied this command. No response.
+    LogDenial,
     /// Cache the script in the first argument. No response.
     CacheScript,
     /// Run this core's part of a command that no shard executes, such as `INFO`.
@@ -443,6 +448,7 @@ impl RequestKind {
                 | Self::EndWakeup
                 | Self::ReclaimMemory
                 | Self::ResumeMoved
+                | Self::LogDenial
                 | Self::CacheScript
                 | Self::Unwatch
                 | Self::BlockOnKeys

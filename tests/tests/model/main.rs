@@ -24,6 +24,7 @@ mod planted;
 mod pool_file;
 mod replica_link;
 mod replication_stream;
+mod revocation;
 mod rewind;
 mod shortcuts;
 mod simulation;

@@ -143,12 +143,6 @@ pub(crate) struct BlockedClients {
     woken_for: AHashMap<(CoreId, ConnId), DbKey>,
     /// The shard is one of the [`DelayedShards`].
     pub(crate) is_delayed: bool,
-    /// The configuration version that last changed the ACL. Clients that blocked earlier have their
-    /// permissions checked again.
-    acl_version: u64,
-    /// The ACL change may belong to the next version: a core can see a configuration before its
-    /// version number.
-    acl_may_be_newer: bool,
 }
 
 impl BlockedClients {
@@ -168,18 +162,6 @@ impl BlockedClients {
     pub(crate) fn publish_delay(&mut self, shards: &DelayedShards) {
         let is_delayed = self.has_ready_keys() || !self.ready_but_locked.is_empty();
         shards.set(&mut self.is_delayed, is_delayed);
-    }
-
-    /// Records the configuration version, and whether the ACL has changed.
-    pub(crate) fn update_acl_version(&mut self, version: u64, have_changed: bool) {
-        if have_changed || self.acl_may_be_newer && version > self.acl_version {
-            (self.acl_version, self.acl_may_be_newer) = (version, have_changed);
-        }
-    }
-
-    /// Whether the client's permissions were checked against the current ACL.
-    pub(crate) fn has_current_acl(&self, waiter: &BlockedClient) -> bool {
-        waiter.request.meta.acl_version >= self.acl_version
     }
 
     /// The earliest deadline, in monotonic microseconds.

@@ -259,7 +259,7 @@ impl Core {
             !self.shared.delayed_shards.has_other(blocked.is_delayed)
                 && claim.decide(Some(self.id)) == Some(self.id)
         };
-        if blocked.has_current_acl(waiter)
+        if !self.is_check_outdated(&meta)
             && !self.may_cache_reply(waiter)
             && self.server_state_error(meta.spec).is_none()
             && (waiter.request.kind == RequestKind::RunBlocking

@@ -38,12 +38,12 @@ use self::{
     replies::{MuteMode, ReplyQueue},
     state::{
         AccessState, AuthState, ClientIdentity, ClientOptions, ListMembership, OutputTimers,
-        SessionAccounting, SessionActivity, SocketState, TurnUsage,
+        SessionAccounting, SessionActivity, SocketState, TurnUsage, UserState,
     },
 };
 use super::dispatch::streamed_value::StreamedValue;
 use crate::{
-    acl::{Acl, AclUser, ChannelDefault, NODE_USER, login::LoginRecord},
+    acl::{Acl, AclUser, NODE_USER, login::LoginRecord},
     config::Config,
     core::{
         connection::state::{HoldWaits, WatchSet},
@@ -231,10 +231,9 @@ impl Session {
             user: acl.default_user().clone(),
             access: AccessState {
                 certificate_names: None,
-                is_user_stale: false,
-                must_reconnect: false,
-                feed_us: 0,
-                was_refreshed: false,
+                user_state: UserState::Current,
+                user_id: AclUser::NO_ID,
+                feed_started_us: 0,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,
@@ -293,6 +292,7 @@ impl Session {
     }
 
     fn update_check_flags(&mut self) {
+        self.access.user_id = if self.is_of_node() { AclUser::NO_ID } else { self.user.id() };
         self.access.is_restricted = !self.user.is_unrestricted();
         self.access.needs_checks = self.access.is_restricted
             || self.routing.is_some()
@@ -426,42 +426,25 @@ impl Session {
         }
     }
 
-    /// Records that it starts a subscription, `MONITOR`, tracking or `PSYNC`.
-    pub(crate) fn start_feed(&mut self, now: TurnTime) {
-        self.access.feed_us = now.mono_us;
-    }
-
     /// Whether it belongs to this node or to another, so that no change of users concerns it.
     pub(crate) fn is_of_node(&self) -> bool {
         self.is_internal() || self.user.name() == NODE_USER
     }
 
-    fn login_record(&self) -> Option<LoginRecord> {
+    /// Its login, if it has one.
+    pub(crate) fn login_record(&self) -> Option<LoginRecord> {
         let implicit = || LoginRecord::new(b"", self.activity.created_us);
         let is_logged_in = self.access.auth_state == AuthState::Authenticated;
         is_logged_in.then(|| self.access.login.as_deref().copied().unwrap_or_else(implicit))
     }
 
-    /// Whether it would keep its user and its subscriptions after [`Self::refresh_user`].
-    pub(crate) fn would_stay_connected(&self, acl: &Acl) -> bool {
-        self.is_of_node()
-            || acl
-                .verify_login(&self.user, || self.login_record())
-                .is_some_and(|user| self.has_only_channels_of(user))
-    }
-
-    /// Refreshes its user from the ACL. Returns false if it has lost its user, and must be closed.
-    #[must_use]
-    pub fn refresh_user(&mut self, acl: &Acl) -> bool {
-        if self.is_of_node() {
-            return true;
-        }
-        self.access.was_refreshed = true;
-        let Some(user) = acl.verify_login(&self.user, || self.login_record()) else {
-            // A running command checks its permissions again. No user of an ACL has this ID.
-            self.log_in(&Arc::new(AclUser::new(self.user.name(), u64::MAX, ChannelDefault::None)));
+    /// Takes over the version of its user in this ACL. `None` if it has lost its user.
+    pub(crate) fn update_user(&mut self, user: Option<&Arc<AclUser>>, acl: &Acl) {
+        let Some(user) = user else {
+            // A running search checks its permissions again.
+            self.log_in(&AclUser::deleted(self.user.name()).into());
             self.access.auth_state = AuthState::Required;
-            return false;
+            return;
         };
         if matches!(self.access.auth_state, AuthState::Required | AuthState::NotRequired) {
             self.access.auth_state = if acl.default_user().allows_passwordless_login() {
@@ -472,7 +455,6 @@ impl Session {
         }
         self.user = user.clone();
         self.update_check_flags();
-        true
     }
 
     /// Accepts no more requests, and closes once its replies are sent.

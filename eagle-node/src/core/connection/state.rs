@@ -41,17 +41,26 @@ pub struct ClientIdentity {
     pub(crate) tracked_reader: Option<Box<ReaderRegistration>>,
 }
 
+/// What changes of the users have meant for a session ([`crate::core::users`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UserState {
+    /// It has the present permissions of its user.
+    Current,
+    /// Its running transaction keeps earlier ones.
+    Outdated,
+    /// It must connect again. It gets no more pushes, and is closed when its transaction has ended.
+    Closing,
+}
+
 /// Whether a session has logged in, and which checks its commands need.
 #[derive(Debug)]
 pub(crate) struct AccessState {
-    /// The ACL has changed during its transaction.
-    pub(crate) is_user_stale: bool,
-    /// It has lost its user. It gets no more pushes, and is closed once its command has replied.
-    pub(crate) must_reconnect: bool,
-    /// When it has last asked for what other clients do, in monotonic microseconds.
-    pub(crate) feed_us: u64,
-    /// The users have changed since it connected.
-    pub(crate) was_refreshed: bool,
+    /// What changes of the users have meant for it.
+    pub(crate) user_state: UserState,
+    /// The ID of its user, or `AclUser::NO_ID` if no change of the users concerns it.
+    pub(crate) user_id: u64,
+    /// When it has last started a feed, in monotonic microseconds.
+    pub(crate) feed_started_us: u64,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

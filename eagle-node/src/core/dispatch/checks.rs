@@ -21,15 +21,13 @@ use crate::{
             PROTECTED_MODE_DENIED, audit_trail,
             context::{DecodedRequest, DispatchFlow},
         },
-        locks::LockedKeys,
         metrics::errors::{EXEC_ABORTED, ReplyOrigin},
-        rpc::merge::encode_error,
         tiering::plan,
         users,
     },
     engine::request::SlotCheck,
-    origin::{ConnId, TurnTime},
-    table::{self, CommandRow},
+    origin::TurnTime,
+    table::CommandRow,
 };
 
 impl Core {
@@ -148,58 +146,6 @@ impl Core {
         self.engine.role_error(flags)
     }
 
-    /// The error reply for a command that has waited and may no longer run. Permissions, slots or
-    /// the server's role may have changed since it started. `index` identifies its *fan-out*, the
-    /// state of a command that awaits other cores or a background job.
-    pub(crate) fn recheck_command(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
-        let fan_out = &self.ongoing.fan_outs[index as usize];
-        let (conn, meta, args) = (fan_out.conn, fan_out.meta, fan_out.args.clone());
-        let (row, args) = (table::row(meta.spec), args.as_args());
-        let session = self.sessions.take(conn)?;
-        let line = match session.user.check(row, args, meta.db, self.engine.shard.catalog()) {
-            Err(denied) => Some(self.denial_error(&session, row, args, denied, now)),
-            Ok(()) => self
-                .server_state_error(meta.spec)
-                .or_else(|| {
-                    self.engine.admit_command(meta.spec.flags, meta.source, meta.scope).err()
-                })
-                .map(|line| line.as_bytes().to_vec()),
-        };
-        self.sessions.put_back(session);
-        line.map(encode_error)
-    }
-
-    /// Refuses commands whose user has lost the permission while they waited for their locks.
-    pub(crate) fn recheck_permissions(
-        &mut self,
-        commands: &[u32],
-        locks: &mut LockedKeys,
-        now: TurnTime,
-    ) {
-        let is_denied = |index: &&u32| {
-            let conn = self.ongoing.fan_outs[**index as usize].conn;
-            self.sessions.get(conn).is_some_and(|it| it.access.was_refreshed)
-                && !self.is_still_allowed(conn, **index)
-        };
-        if locks.error_reply.is_none()
-            && let Some(index) = commands.iter().find(is_denied)
-        {
-            locks.error_reply = self.recheck_command(*index, now);
-        }
-    }
-
-    /// Whether a client may continue a command that takes several event loop turns. The name of a
-    /// search index may refer to other keys by now.
-    pub(crate) fn is_still_allowed(&self, client: ConnId, index: u32) -> bool {
-        let fan_out = &self.ongoing.fan_outs[index as usize];
-        let (meta, args) = (fan_out.meta, fan_out.args.as_args());
-        let session = self.sessions.get(client).filter(|session| session.access.is_restricted);
-        session.is_none_or(|session| {
-            let row = table::row(meta.spec);
-            session.user.check(row, args, meta.db, self.engine.shard.catalog()).is_ok()
-        })
-    }
-
     /// Refuses a command for which the session's user has no permission.
     #[cold]
     fn reject_denied(
@@ -214,7 +160,8 @@ impl Core {
             self.metrics.stats.count_call(row);
             session.replies.origin = ReplyOrigin::Started(row);
         }
-        let line = self.denial_error(session, row, args, denied, now);
+        self.log_denied_command(session, session.user.name(), (row, args), denied, now);
+        let line = denial_line(session.user.name(), row, denied);
         self.deny_command(session, (row, args), &line)
     }
 
@@ -268,59 +215,51 @@ impl Core {
         session.reply_error([EXEC_ABORTED.as_bytes(), reason].concat())
     }
 
-    /// Builds the error line for a denied command, and records the denial in the ACL log.
-    fn denial_error(
+    /// Records a denied command in the ACL log.
+    pub(super) fn log_denied_command(
         &mut self,
         session: &Session,
-        row: &CommandRow,
-        args: Args<'_>,
+        user: &[u8],
+        (row, args): (&CommandRow, Args<'_>),
         denied: AclDenial,
         now: TurnTime,
-    ) -> Vec<u8> {
-        let name = session.user.name().to_vec();
-        let command = row.spec.name.as_bytes();
+    ) {
         let database;
-        let (reason, object, line) = match denied {
-            AclDenial::Command => {
-                let line = [
-                    b"NOPERM User ",
-                    &name[..],
-                    b" has no permissions to run the '",
-                    command,
-                    b"' command",
-                ];
-                (DenialReason::Command, command, line.concat())
-            }
+        let (reason, object) = match denied {
+            AclDenial::Command => (DenialReason::Command, row.spec.name.as_bytes()),
             AclDenial::Database(db) => {
                 database = db.map_or_else(|| "all".to_owned(), |db| db.to_string());
-                let line = b"NOPERM No permissions to access a database".to_vec();
-                (DenialReason::Database, database.as_bytes(), line)
+                (DenialReason::Database, database.as_bytes())
             }
-            AclDenial::Key(index) => {
-                (DenialReason::Key, &args[index], b"NOPERM No permissions to access a key".to_vec())
-            }
-            AclDenial::Index => {
-                let line = b"NOPERM User does not have the required permissions to query the index";
-                let arg_index = match row.spec.indexes {
-                    IndexAccess::Named([.., last]) => *last,
-                    _ => 1,
-                };
-                (DenialReason::Key, &args[arg_index], line.to_vec())
-            }
-            AclDenial::Channel(index) => (
-                DenialReason::Channel,
-                &args[index],
-                b"NOPERM No permissions to access a channel".to_vec(),
-            ),
-            AclDenial::Option(option) => {
-                let line = format!(
-                    "ERR {option} option of SORT denied due to insufficient ACL permissions."
-                );
-                return line.into_bytes();
-            }
+            AclDenial::Key(index) => (DenialReason::Key, &args[index]),
+            AclDenial::Index => match row.spec.indexes {
+                IndexAccess::Named([.., last]) => (DenialReason::Key, &args[*last]),
+                _ => (DenialReason::Key, &args[1]),
+            },
+            AclDenial::Channel(index) => (DenialReason::Channel, &args[index]),
+            AclDenial::Option(_) => return,
         };
-        self.log_denial(session, row.spec.name, reason, [object, &name], now);
-        line
+        self.log_denial(session, row.spec.name, reason, [object, user], now);
+    }
+}
+
+/// The error line for a denied command.
+pub(super) fn denial_line(user: &[u8], row: &CommandRow, denied: AclDenial) -> Vec<u8> {
+    match denied {
+        AclDenial::Command => {
+            let reason = format!(" has no permissions to run the '{}' command", row.spec.name);
+            [b"NOPERM User ", user, reason.as_bytes()].concat()
+        }
+        AclDenial::Database(_) => "NOPERM No permissions to access a database".into(),
+        AclDenial::Key(_) => "NOPERM No permissions to access a key".into(),
+        AclDenial::Index => {
+            "NOPERM User does not have the required permissions to query the index".into()
+        }
+        AclDenial::Channel(_) => "NOPERM No permissions to access a channel".into(),
+        AclDenial::Option(option) => {
+            format!("ERR {option} option of SORT denied due to insufficient ACL permissions.")
+                .into()
+        }
     }
 }
 

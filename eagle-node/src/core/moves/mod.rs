@@ -39,7 +39,7 @@ use crate::{
         event::CoreActions,
         notify::tables::{ClientTracking, Subscription, TrackingMode},
         rpc::report::SubscriptionKind,
-        users::must_reconnect,
+        users,
     },
     engine::request::RequestKind,
     origin::{ConnId, CoreId, TurnTime},
@@ -347,9 +347,7 @@ fn adopt(core: &mut Core, arrival: Arrival) {
 
     // If this core is behind instead, it refreshes the user with all others.
     let has_missed_change = arrival.config_version < core.config_version;
-    if has_missed_change
-        && (must_reconnect(&session, &core.config, &arrival.acl)
-            || !(session.refresh_user(&core.config.acl) && session.may_keep_subscriptions()))
+    if has_missed_change && users::review(&mut session, &core.config, &arrival.acl, false).closes()
     {
         session.close_state = CloseState::Immediate;
     }

@@ -60,11 +60,7 @@ impl Session {
         self.replies.is_muted()
     }
 
-    /// Whether its user may still use all channels to which it has subscribed.
-    pub(crate) fn may_keep_subscriptions(&self) -> bool {
-        self.has_only_channels_of(&self.user)
-    }
-
+    /// Whether this user may use all channels to which it has subscribed.
     pub(crate) fn has_only_channels_of(&self, user: &AclUser) -> bool {
         self.all_subscriptions()
             .all(|(kind, name)| user.may_use_channel(&name, kind == SubscriptionKind::Pattern))

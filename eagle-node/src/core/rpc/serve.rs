@@ -335,6 +335,7 @@ impl Core {
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
+            RequestKind::LogDenial => _ = self.denial_reply(request.conn, &meta, args, now),
             RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
             RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
             RequestKind::BlockingEnded(reason) => self.on_blocking_ended(id, reason, args, now),
@@ -506,6 +507,9 @@ impl Core {
                 return self.serve_lock_request(from, request, context, Some(line));
             }
             return parked::respond_with_failure(self, from, request, context, line);
+        }
+        if self.is_check_outdated(&context.meta) && self.refuse_if_denied(from, request, context) {
+            return;
         }
         if request.kind == RequestKind::Run && linked::may_reach_locked_key(self, context) {
             let request = PeerRequest { kind: RequestKind::RunOnAnyKey, ..request.clone() };

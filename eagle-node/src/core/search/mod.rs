@@ -421,8 +421,8 @@ impl Core {
         } else if let Some(error) = error {
             error
         } else if !search.is_nested
-            && !self.is_still_allowed(conn, index)
-            && let Some(rejection) = self.recheck_command(index, now)
+            // The name of the index may refer to other keys by now.
+            && let Some(rejection) = self.fan_out_denial_reply(index, now)
         {
             rejection
         } else if let Some(requests) = search.deferred.take() {

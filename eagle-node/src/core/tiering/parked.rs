@@ -157,6 +157,7 @@ fn is_ordered(kind: RequestKind) -> bool {
         RequestKind::CacheScript
             | RequestKind::ReclaimMemory
             | RequestKind::ResumeMoved
+            | RequestKind::LogDenial
             | RequestKind::BlockingEnded(_)
             | RequestKind::Abort
     )

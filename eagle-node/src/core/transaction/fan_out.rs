@@ -485,6 +485,11 @@ impl Core {
             Some(false) => return self.advance_fan_out(index, now),
             None => {}
         }
+        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Scan { .. })
+            && let Some(reply) = self.recheck_permissions(index, now)
+        {
+            return self.refuse_fan_out(index, reply);
+        }
         if self.extend_scan(index) {
             return self.advance_transaction(index, now);
         }

@@ -62,6 +62,7 @@ use crate::{
             script_cache::ScriptSource,
             shipping,
         },
+        users,
     },
     engine::{durability::commit_gate::DurablePosition, request::RequestMeta},
     origin::{ConnId, TurnTime},
@@ -639,15 +640,8 @@ fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
 
 /// Removes a session's transaction, applies a changed ACL, and shows its `EXEC` to `MONITOR`.
 fn remove_multi_state(core: &mut Core, session: &mut Session, now: TurnTime) {
+    users::review_after_transaction(session, &core.config);
     let metrics = &mut core.metrics;
-    if std::mem::take(&mut session.access.is_user_stale)
-        && (!session.refresh_user(&core.config.acl)
-            || !session.may_keep_subscriptions()
-            || session.access.must_reconnect)
-    {
-        session.access.must_reconnect = true;
-        session.close_after_replies();
-    }
     let mut ended = session.transaction.take();
     session.transaction = ended.as_mut().and_then(|ended| ended.interrupted.take());
     if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {

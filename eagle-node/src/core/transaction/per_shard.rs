@@ -263,9 +263,12 @@ impl Core {
         let TransactionWork::ShardParts(batch) = &mut state.work else {
             unreachable!("it has parts")
         };
-        if !state.is_nested {
-            self.recheck_permissions(&batch.commands, &mut state.locks, now);
-        }
+        batch.commands.retain(|command| {
+            let Some(reply) = self.recheck_permissions(*command, now) else { return true };
+            batch.parts.retain(|part| part.fan_out != *command);
+            self.refuse_fan_out(*command, reply);
+            false
+        });
         if let Some(line) = state.locks.error_reply.take() {
             batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, line.clone()));
             return self.commit_transaction(index, state, now);

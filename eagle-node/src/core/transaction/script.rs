@@ -36,7 +36,7 @@ use crate::{
         cluster::slot_migration::has_frozen_slots,
         connection::{
             CloseState, Session, StopReason, command_memory::SUSPENDED_SCRIPT_BYTES_MIN,
-            replies::ReplyQueue, table::is_proxy,
+            replies::ReplyQueue, state::UserState, table::is_proxy,
         },
         dispatch::{
             context::DispatchFlow,
@@ -223,7 +223,7 @@ impl Session {
 
     /// Whether it gets messages, invalidations and the lines of `MONITOR`.
     pub(crate) fn accepts_pushes(&self) -> bool {
-        self.close_state != CloseState::Closed && !self.access.must_reconnect
+        self.close_state != CloseState::Closed && self.access.user_state != UserState::Closing
     }
 
     /// Sends a push message. A blocked client receives it immediately.

@@ -7,6 +7,11 @@ const PASSWORD_CHANGE: DetectingTest = DetectingTest {
     target: "--test server",
     name: "failover_group::admission::a_replica_without_a_change_of_users_gets_no_later_write",
 };
+const WAITING_COMMANDS: DetectingTest = DetectingTest {
+    file: "tests/tests/model/revocation.rs",
+    target: "--test model",
+    name: "revocation::a_waiting_command_gets_the_permissions_of_the_time_when_it_runs",
+};
 const COMMAND_TABLE: DetectingTest = DetectingTest {
     file: "tests/tests/model/paths/rights.rs",
     target: "--test model",
@@ -27,6 +32,88 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         file: "eagle-node/src/acl/login.rs",
         original: "login.is_accepted_by(current)",
         mutated: "true",
+        found_by: PASSWORD_CHANGE,
+    },
+    SourceMutation {
+        name: "a shard ignores revoked permissions",
+        file: "eagle-node/src/core/rpc/serve.rs",
+        original: "self.refuse_if_denied(from, request, context)",
+        mutated: "false",
+        found_by: WAITING_COMMANDS,
+    },
+    SourceMutation {
+        name: "a shipped script keeps revoked permissions",
+        file: "eagle-node/src/core/transaction/shipping/proxy.rs",
+        original: "home.is_check_outdated(&context.meta)",
+        mutated: "false",
+        found_by: WAITING_COMMANDS,
+    },
+    SourceMutation {
+        name: "SCAN keeps revoked permissions",
+        file: "eagle-node/src/core/transaction/fan_out.rs",
+        original: "self.recheck_permissions(index, now)",
+        mutated: "None",
+        found_by: WAITING_COMMANDS,
+    },
+    SourceMutation {
+        name: "a command with locks keeps revoked permissions",
+        file: "eagle-node/src/core/transaction/per_shard.rs",
+        original: "self.recheck_permissions(*command, now)",
+        mutated: "None",
+        found_by: WAITING_COMMANDS,
+    },
+    SourceMutation {
+        name: "a transaction starts a feed with revoked permissions",
+        file: "eagle-node/src/core/users.rs",
+        original: "self.access.user_state == UserState::Outdated",
+        mutated: "false",
+        found_by: DetectingTest {
+            file: "tests/tests/model/revocation.rs",
+            target: "--test model",
+            name: "revocation::a_transaction_starts_no_feed_with_permissions_that_its_user_has_lost",
+        },
+    },
+    SourceMutation {
+        name: "a feed outlasts a login that was revoked late",
+        file: "eagle-node/src/core/users.rs",
+        original: "acl.has_late_change(before, session.access.feed_started_us)",
+        mutated: "false",
+        found_by: PASSWORD_CHANGE,
+    },
+    SourceMutation {
+        name: "a late change closes feeds from before anything was revoked",
+        file: "eagle-node/src/acl/login.rs",
+        original: "self.late_changes.concern_login(before.late_changes, at_us)",
+        mutated: "self.late_changes != before.late_changes",
+        found_by: PASSWORD_CHANGE,
+    },
+    SourceMutation {
+        name: "a revoked user gets messages while its script runs",
+        file: "eagle-node/src/core/transaction/script.rs",
+        original: "self.access.user_state != UserState::Closing",
+        mutated: "true",
+        found_by: DetectingTest {
+            file: "tests/tests/server/failover_group/admission.rs",
+            target: "--test server",
+            name: "failover_group::admission::a_deleted_user_hears_nothing_while_its_script_runs",
+        },
+    },
+    SourceMutation {
+        name: "a primary sends its stream to a login that may be revoked",
+        file: "eagle-node/src/command/replicas.rs",
+        original: "core.may_have_revoked(call.session, call.now)",
+        mutated: "false",
+        found_by: DetectingTest {
+            file: "tests/tests/server/failover_group/admission.rs",
+            target: "--test server",
+            name: "failover_group::admission::a_primary_whose_users_may_be_outdated_takes_no_new_replica",
+        },
+    },
+    SourceMutation {
+        name: "a replica applies writes before it knows what was revoked",
+        file: "eagle-node/src/replication/primary/users.rs",
+        original: "version != self.announced_users",
+        mutated: "false",
         found_by: PASSWORD_CHANGE,
     },
     SourceMutation {

@@ -16,6 +16,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tempfile::TempDir;
 
 use super::fixture::{LONG_TIMEOUT, TestGroup, words};
+use crate::group_network::info_field;
 
 /// A group without a secret, whose nodes have these options.
 fn form(options: &str, login: &'static str) -> TestGroup {
@@ -163,7 +164,11 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
         prlimit(pid, Resource::Fsize, Rlimit { current, maximum: None }).expect("it is ours");
     };
     group.call(primary, "ACL SETUSER probe on nopass +ping");
-    let [mut with_old_password, mut tracker] = [(); 2].map(|()| group.connect(stale));
+    let [mut with_old_password, mut tracker, mut early, mut delayed] =
+        [(); 4].map(|()| group.connect(stale));
+    // Both have logged in before the change, but only one has also subscribed by then.
+    assert_eq!(early.text("SUBSCRIBE news"), "subscribe news 1");
+    let full_syncs = info_field(&group.call(primary, "INFO stats"), "sync_full").to_owned();
     limit_files(Some(1));
     assert_eq!(group.call(primary, "CONFIG SET requirepass new"), "OK");
     group.network.login = Some("AUTH default new");
@@ -175,6 +180,7 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
         // It hides behind another user.
         let started = ["AUTH old", "CLIENT TRACKING ON BCAST", "AUTH probe any"]
             .map(|line| tracker.text(line));
+        assert_eq!(delayed.text("SUBSCRIBE news"), "subscribe news 1");
         limit_files(None);
         assert_eq!(started, ["OK"; 3]);
         assert!(replies[0] == "OK" && replies[1] != "secret", "{replies:?}");
@@ -182,7 +188,22 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
         assert_eq!(write.join().expect("a reply"), "OK");
     });
     assert_eq!(group.call(stale, "GET later"), "secret");
-    assert!(with_old_password.call("PING").is_none() && tracker.call("PING").is_none());
+    assert!([with_old_password, tracker, delayed].iter_mut().all(|it| it.call("PING").is_none()));
+    assert_eq!(early.text("PING"), "pong ");
+    assert_eq!(info_field(&group.call(primary, "INFO stats"), "sync_full"), full_syncs);
+}
+
+#[test]
+fn a_primary_whose_users_may_be_outdated_takes_no_new_replica() {
+    // Its lease outlasts the confirmation of its users.
+    let group = form("--requirepass old", "AUTH default old");
+    let primary = group.wait_for_replicas(2);
+    let others = [1, 2].map(|distance| (primary + distance) % 3);
+    others.into_iter().for_each(|node| group.signal(node, "STOP"));
+    group.wait_for_reply(primary, "CONFIG SET masterauth own", "has not caught up");
+    let reply = group.call(primary, "PSYNC ? -1");
+    others.into_iter().for_each(|node| group.signal(node, "CONT"));
+    assert!(reply.starts_with("NOMASTERLINK"), "{reply}");
 }
 
 #[test]

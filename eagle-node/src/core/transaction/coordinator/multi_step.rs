@@ -233,8 +233,8 @@ impl Core {
         if state.locks.is_refused_as_busy && state.work.multi_step().was_blocked {
             return self.stay_blocked(index, state);
         }
-        if !state.is_nested {
-            self.recheck_permissions(&[index], &mut state.locks, now);
+        if state.locks.error_reply.is_none() {
+            state.locks.error_reply = self.recheck_permissions(index, now);
         }
         if state.locks.error_reply.is_some() || failure.is_some() {
             let reply = state.locks.error_reply.take().unwrap_or_default();

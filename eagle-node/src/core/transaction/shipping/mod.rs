@@ -87,6 +87,8 @@ pub(super) fn send(
         } else {
             PipelineRole::Single
         },
+        user_id: session.access.user_id,
+        config_version: home.config_version,
         write_estimate: plan.write_size_on(target),
         ..RequestMeta::plain(spec, session.db, session.protocol)
     };

@@ -166,6 +166,8 @@ fn take_proxy(
     shipped: &ShippedTransaction,
     context: &RequestContext<'_>,
 ) -> Box<Session> {
+    let newest = home.is_check_outdated(&context.meta).then(|| home.newest_user(&context.meta));
+    let user = newest.as_ref().unwrap_or(&shipped.user.0);
     let (proxies, meta) = (&mut home.ongoing.proxies, &context.meta);
     proxies.generation = proxies.generation.wrapping_add(1);
     let conn = proxy_conn(proxies.suspended.vacant_key(), proxies.generation);
@@ -178,8 +180,8 @@ fn take_proxy(
     proxy.lists.is_backlogged = false;
     proxy.peer.clone_from(&shipped.peer);
     proxy.identity.name.clone_from(&shipped.client_name);
-    if !proxy.is_authenticated() || !Arc::ptr_eq(&proxy.user, &shipped.user.0) {
-        proxy.log_in(&shipped.user.0);
+    if !proxy.is_authenticated() || !Arc::ptr_eq(&proxy.user, user) {
+        proxy.log_in(user);
     }
     proxy.access.needs_checks |= home.slot_view.is_some();
     proxy.options.no_touch = meta.no_touch;

@@ -1,0 +1,139 @@
+//! The second check of a command that has waited: for locks, the disk, memory or another core.
+//!
+//! **A command runs with the permissions that its user has when it gets its keys.** Otherwise it
+//! could read a write that follows the reply to `ACL SETUSER`. A transaction has its keys from its
+//! start, so its commands are not checked again.
+//!
+//! A core may not have loaded a change yet, so this check reads the node's newest configuration.
+
+use std::sync::Arc;
+
+use ahash::AHashMap;
+use eagle_resp::Args;
+
+use crate::{
+    acl::{Acl, AclDenial, AclUser},
+    core::{
+        Core, dispatch::checks::denial_line, metrics::errors::EXEC_ABORTED,
+        rpc::merge::encode_error,
+    },
+    engine::request::{PeerRequest, RequestContext, RequestKind, RequestMeta, RequestScope},
+    origin::{ConnId, CoreId, TurnTime},
+    table,
+};
+
+/// The newest users by their IDs. It is only filled once a request has missed a change.
+#[derive(Debug, Default)]
+pub(crate) struct NewestUsers {
+    config_version: u64,
+    acl: Option<Arc<Acl>>,
+    by_id: AHashMap<u64, Arc<AclUser>>,
+}
+
+impl Core {
+    /// Whether the configuration has changed since a client's command was checked.
+    #[inline]
+    pub(crate) fn is_check_outdated(&self, meta: &RequestMeta) -> bool {
+        meta.config_version < self.shared.config_version()
+            && meta.scope == RequestScope::Command
+            && meta.user_id != AclUser::NO_ID
+    }
+
+    /// The newest version of the user of a request. A deleted user has no permissions.
+    pub(crate) fn newest_user(&mut self, meta: &RequestMeta) -> Arc<AclUser> {
+        let users = &mut self.ongoing.newest_users;
+        if users.config_version != self.shared.config_version() {
+            let (version, config) = self.shared.config();
+            if users.acl.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &config.acl)) {
+                users.by_id = config.acl.users().map(|user| (user.id(), user.clone())).collect();
+            }
+            (users.config_version, users.acl) = (version, Some(config.acl.clone()));
+        }
+        users.by_id.get(&meta.user_id).cloned().unwrap_or_else(|| AclUser::deleted(b"").into())
+    }
+
+    /// Checks a command against its user's present permissions, and the present search indexes.
+    fn find_denial(
+        &mut self,
+        conn: ConnId,
+        meta: &RequestMeta,
+        args: Args<'_>,
+    ) -> Option<(Arc<AclUser>, AclDenial)> {
+        let user = match self.is_check_outdated(meta) {
+            true => self.newest_user(meta),
+            false => self.sessions.get(conn).filter(|it| it.access.is_restricted)?.user.clone(),
+        };
+        // The parts of `SCAN` have no row. Its reply is checked instead.
+        let row = table::find_row(meta.spec)?;
+        let denied = user.check(row, args, meta.db, self.engine.shard.catalog()).err()?;
+        Some((user, denied))
+    }
+
+    /// Refuses a request with an outdated check if its user has lost the permission, and returns
+    /// whether it did. The client's core checks the commands that lock keys.
+    #[cold]
+    pub(crate) fn refuse_if_denied(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        context: &RequestContext<'_>,
+    ) -> bool {
+        let RequestContext { meta, args, .. } = context;
+        let runs = request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;
+        let Some((user, denied)) = self.find_denial(request.conn, meta, *args).filter(|_| runs)
+        else {
+            return false;
+        };
+        let is_exec = request.shipped.as_ref().is_some_and(|shipped| shipped.is_exec());
+        let line = denial_line(user.name(), table::row(meta.spec), denied);
+        let line = [if is_exec { EXEC_ABORTED } else { "" }, &String::from_utf8_lossy(&line)];
+        self.refuse_request(from, request, *args, (None, &line.concat()), None);
+        self.send_request(from, request.request_id, request.conn, RequestKind::LogDenial, context);
+        true
+    }
+
+    /// The error reply if a client of this core may not run a command. The ACL log records it.
+    pub(crate) fn denial_reply(
+        &mut self,
+        conn: ConnId,
+        meta: &RequestMeta,
+        args: Args<'_>,
+        now: TurnTime,
+    ) -> Option<Vec<u8>> {
+        let (user, denied) = self.find_denial(conn, meta, args)?;
+        let row = table::row(meta.spec);
+        if let Some(session) = self.sessions.take(conn) {
+            self.log_denied_command(&session, user.name(), (row, args), denied, now);
+            self.sessions.put_back(session);
+        }
+        Some(encode_error(denial_line(user.name(), row, denied)))
+    }
+
+    /// The same for a *fan-out*: a command that awaits other cores or a background job.
+    pub(crate) fn fan_out_denial_reply(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        let (conn, meta, args) = (fan_out.conn, fan_out.meta, std::mem::take(&mut fan_out.args));
+        let reply = self.denial_reply(conn, &meta, args.as_args(), now);
+        self.ongoing.fan_outs[index as usize].args = args;
+        reply
+    }
+
+    /// The same, but only if its check is outdated.
+    #[inline]
+    pub(crate) fn recheck_permissions(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
+        let is_outdated = self.is_check_outdated(&self.ongoing.fan_outs[index as usize].meta);
+        is_outdated.then(|| self.fan_out_denial_reply(index, now))?
+    }
+
+    /// The error reply for a blocked command that may no longer run. The server's role may have
+    /// changed too.
+    pub(crate) fn recheck_command(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
+        let meta = self.ongoing.fan_outs[index as usize].meta;
+        self.recheck_permissions(index, now).or_else(|| {
+            let line = self.server_state_error(meta.spec).or_else(|| {
+                self.engine.admit_command(meta.spec.flags, meta.source, meta.scope).err()
+            });
+            line.map(encode_error)
+        })
+    }
+}

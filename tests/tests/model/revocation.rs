@@ -1,0 +1,155 @@
+//! Changes a user while its commands wait for keys, or while its transaction runs.
+
+use eagle_node::origin::ConnId;
+use eagle_tests::{
+    cluster::text,
+    seeds,
+    sim::{SimNode, SimParams},
+};
+
+type ClientConn = (usize, ConnId);
+
+/// A script that runs until somebody subscribes to `stop`.
+const SLOW_SCRIPT: &str =
+    "EVAL \"while redis.call('PUBLISH', 'stop', '') == 0 do for i = 1, 50000 do end end\"";
+
+/// A node with an administrator, and a client of the user `app`, who may do everything.
+struct TwoClients {
+    sim: SimNode,
+    admin: ClientConn,
+    app: ClientConn,
+}
+
+impl TwoClients {
+    fn new(seed: u64) -> Self {
+        let mut sim = SimNode::new(SimParams {
+            cores: 1 + seed as u16 % 4,
+            delay_max: seed % 5,
+            ..SimParams::random(seed)
+        });
+        let [admin, app] = [(); 2].map(|()| {
+            let core = sim.rng.usize(..sim.cores.len());
+            sim.connect(core)
+        });
+        let mut node = Self { sim, admin, app };
+        node.call("ACL SETUSER app on nopass ~* &* +@all");
+        node.sim.request(app, &["HELLO", "3", "AUTH", "app", "any"]);
+        node.sim.clear_received(app);
+        node
+    }
+
+    fn call(&mut self, line: &str) -> String {
+        text(&self.sim.request(self.admin, &Vec::from_iter(line.split(' '))))
+    }
+
+    /// Sends requests that are separated by semicolons, and lets them get as far as they can.
+    fn start(&mut self, client: ClientConn, requests: &str) {
+        let bytes = format!("{}\r\n", requests.replace("; ", "\r\n"));
+        self.sim.deliver_in_turn(client, bytes.as_bytes());
+        self.sim.run_until(40, |_| false);
+    }
+
+    /// Lets a script lock the keys `a` to `z`.
+    fn lock_keys(&mut self) {
+        let (holder, keys) = (self.sim.connect(0), ('a'..='z').flat_map(|key| [' ', key]));
+        self.start(holder, &format!("{SLOW_SCRIPT} 26{}", String::from_iter(keys)));
+    }
+
+    /// Ends the script, and returns all that the client of `app` gets.
+    fn finish(&mut self) -> String {
+        let subscriber = self.sim.connect(0);
+        self.sim.request(subscriber, &["SUBSCRIBE", "stop"]);
+        let app = self.app;
+        self.sim.send(app, b"QUIT\r\n");
+        assert!(self.sim.run_until(20_000, |sim| sim.connection(app).closed));
+        String::from_utf8_lossy(&self.sim.connection(app).received).into_owned()
+    }
+}
+
+#[test]
+fn a_waiting_command_gets_the_permissions_of_the_time_when_it_runs() {
+    // Each case has a rule that forbids it. A change of another permission must not affect it.
+    let cases = [
+        ("GET a", "-get"),
+        ("SET a new", "resetkeys"),
+        ("BLPOP l 0", "resetkeys"),
+        ("BLPOP k l 0", "resetkeys ~l"),
+        ("MGET a b c d", "resetkeys ~a"),
+        ("MSET a new b new c new", "-mset"),
+        ("RENAME a y", "-rename"),
+        ("SCAN 0 COUNT 1", "-scan"),
+        ("KEYS *", "-keys"),
+        ("RANDOMKEY", "-randomkey"),
+        ("SORT l BY nosort GET a", "-sort"),
+        ("EVAL return(1) 1 a", "-eval"),
+        ("EVAL \"return redis.call('GET', 'a')\" 1 a", "-get"),
+        ("MULTI; GET a; EXEC", "-get"),
+        ("MULTI; GET a; GET b; GET c; EXEC", "-get"),
+    ];
+    for seed in seeds(0..12) {
+        for (requests, rule) in cases {
+            for is_denied in [true, false] {
+                let mut node = TwoClients::new(seed);
+                node.call("MSET a old b old");
+                node.call("RPUSH l item");
+                node.lock_keys();
+                node.start(node.app, requests);
+                node.call(&format!("ACL SETUSER app {}", if is_denied { rule } else { "-lpos" }));
+                let replies = node.finish();
+                let context = format!("seed {seed}: {requests}: {replies}");
+                let is_refused = replies.contains("NOPERM") || replies.contains("ACL failure");
+                assert_eq!(is_refused, is_denied, "{context}");
+                assert_eq!(node.call("ACL LOG") != "Array([])", is_denied, "{context}");
+                if is_denied {
+                    assert_eq!([node.call("GET a"), node.call("LINDEX l 0")], ["old", "item"]);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_denied_command_does_not_affect_those_that_wait_with_it() {
+    // Pipelined commands of several shards lock their keys together.
+    for seed in seeds(0..12) {
+        let mut node = TwoClients::new(seed);
+        node.lock_keys();
+        node.start(node.app, "MSET a 1 b 1 c 1; MSET d 2 e 2 f 2; MSET g 3 h 3 i 3");
+        node.call("ACL SETUSER app resetkeys ~[a-c] ~[g-i]");
+        let replies = node.finish();
+        assert!(replies.starts_with("+OK\r\n-NOPERM") && replies.ends_with("\n+OK\r\n+OK\r\n"));
+        let values = ["a", "d", "e", "f", "i"].map(|key| node.call(&format!("GET {key}")));
+        assert_eq!(values, ["1", "Null", "Null", "Null", "3"], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_command_keeps_the_permissions_that_a_later_one_of_its_client_removes() {
+    // The client has sent them in this order, and may also have logged in as another user.
+    for seed in seeds(0..12) {
+        for later in ["ACL SETUSER app -set", "AUTH weak any"] {
+            let mut node = TwoClients::new(seed);
+            node.call("ACL SETUSER weak on nopass");
+            node.lock_keys();
+            node.start(node.app, &format!("SET a new; {later}"));
+            node.call("ACL SETUSER other");
+            assert_eq!(node.finish(), "+OK\r\n".repeat(3), "seed {seed}: {later}");
+        }
+    }
+}
+
+#[test]
+fn a_transaction_starts_no_feed_with_permissions_that_its_user_has_lost() {
+    // It is closed after its reply. A change of another user does not concern it.
+    for seed in seeds(0..12) {
+        for (user, is_closed) in [("app", true), ("other", false)] {
+            let mut node = TwoClients::new(seed);
+            let requests = format!("MULTI; {SLOW_SCRIPT} 1 a; CLIENT TRACKING ON BCAST; EXEC");
+            node.start(node.app, &format!("{requests}; ECHO open"));
+            node.call(&format!("ACL SETUSER {user} -client"));
+            let replies = node.finish();
+            assert!(replies.contains("*2\r\n_\r\n+OK"), "seed {seed}: {replies}");
+            assert_eq!(!replies.contains("open"), is_closed, "seed {seed}: {replies}");
+        }
+    }
+}
