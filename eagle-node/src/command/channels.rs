@@ -13,6 +13,7 @@ use crate::core::{
         reply_subcommand_arity_error,
     },
     rpc::report::{CoreReport, ReportPayload, SubscriptionKind},
+    users,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -168,8 +169,8 @@ fn confirm_subscription(
 }
 
 fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
+    users::start_feed(core, call);
     for name in call.args.from(1) {
-        call.session.start_feed(call.now);
         core.subscribe(call.session, subscription_kind, name);
         confirm_subscription(call, subscription_kind, Some(name));
     }

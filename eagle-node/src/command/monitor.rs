@@ -8,6 +8,7 @@ use crate::core::{
     Core,
     call::{CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome},
     rpc::report::{CoreReport, ReportPayload},
+    users,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] =
@@ -19,7 +20,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     if call.session.keys_are_locked() {
         return Err(Error::Message("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
-    call.session.start_feed(call.now);
+    users::start_feed(core, call);
     Ok(if core.add_monitor(call.session) { StartOutcome::FanOut } else { StartOutcome::Replied })
 }
 

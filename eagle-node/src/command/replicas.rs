@@ -13,6 +13,7 @@ use crate::{
         jobs::JobTask,
         replication::ReplicaHandshake,
         rpc::report::CoreReport,
+        users,
     },
     engine::replication::StreamEvent,
     shared::cluster::failover_group::GroupService,
@@ -125,7 +126,7 @@ fn attach_replica(
             "NOMASTERLINK This node has not caught up with the shared users",
         ));
     }
-    call.session.start_feed(call.now);
+    users::start_feed(core, call);
     core.attach_replica(call.session, position);
     Ok(())
 }

@@ -20,6 +20,7 @@ use crate::{
             tracking::register_reader,
         },
         rpc::report::{CoreReport, ReportPayload},
+        users,
     },
     origin::ConnId,
 };
@@ -160,7 +161,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         // Tells all cores that this one has gained a `BCAST` client; `false` takes that back.
         core.announce_bcast_client(true);
     }
-    call.session.start_feed(call.now);
+    users::start_feed(core, call);
     if options.redirect.is_none() {
         start_tracking(core, call.session, std::mem::take(&mut options.tracking));
         if !is_broadcast {

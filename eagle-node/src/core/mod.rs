@@ -46,7 +46,7 @@ mod stats_snapshot;
 mod tests;
 pub mod tiering;
 pub mod transaction;
-mod users;
+pub(crate) mod users;
 
 use std::sync::Arc;
 

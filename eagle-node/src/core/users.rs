@@ -18,13 +18,14 @@ use crate::{
     config::Config,
     core::{
         Core,
+        call::NodeCall,
         cluster::failover_group,
         connection::{Session, StopReason, client_info, state::UserState},
         dispatch::context::DispatchFlow,
         hold,
     },
     origin::{ConnId, TurnTime},
-    table::CommandRow,
+    table::{self, CommandRow},
 };
 
 /// What a change of the users means for a session.
@@ -114,13 +115,18 @@ pub(super) fn review_after_transaction(session: &mut Session, config: &Config) {
     }
 }
 
-impl Session {
-    /// Records that it starts a feed. That must not outlast permissions which it has lost.
-    pub(crate) fn start_feed(&mut self, now: TurnTime) {
-        self.access.feed_started_us = now.mono_us;
-        if self.access.user_state == UserState::Outdated {
-            self.access.user_state = UserState::Closing;
-        }
+/// Records that a command starts a feed. That outlasts a transaction, so it needs the present
+/// permissions.
+pub(crate) fn start_feed(core: &Core, call: &mut NodeCall<'_>) {
+    let session = &mut *call.session;
+    session.access.feed_started_us = call.now.mono_us;
+    let (row, indexes) = (table::row(call.spec), core.shard().catalog());
+    let may_start =
+        |user: &Arc<acl::AclUser>| user.check(row, call.args, session.db, indexes).is_ok();
+    if session.access.user_state == UserState::Outdated
+        && !core.config.acl.find_same_user(&session.user).is_some_and(may_start)
+    {
+        session.access.user_state = UserState::Closing;
     }
 }
 

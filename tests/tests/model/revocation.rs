@@ -109,6 +109,17 @@ fn a_waiting_command_gets_the_permissions_of_the_time_when_it_runs() {
 }
 
 #[test]
+fn a_read_that_is_on_its_way_to_the_shards_is_checked_again() {
+    // It finds no lock there, but may wait for the disk.
+    for seed in seeds(0..12).filter(|seed| seed % 4 > 0) {
+        let mut node = TwoClients::new(seed);
+        node.sim.deliver(node.app, b"MGET a b c d e f g h\r\n");
+        node.start(node.admin, "ACL SETUSER app -mget");
+        assert!(node.finish().starts_with("-NOPERM"), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_denied_command_does_not_affect_those_that_wait_with_it() {
     // Pipelined commands of several shards lock their keys together.
     for seed in seeds(0..12) {
@@ -140,13 +151,13 @@ fn a_command_keeps_the_permissions_that_a_later_one_of_its_client_removes() {
 
 #[test]
 fn a_transaction_starts_no_feed_with_permissions_that_its_user_has_lost() {
-    // It is closed after its reply. A change of another user does not concern it.
+    // It is closed after its reply. The loss of another permission does not concern it.
     for seed in seeds(0..12) {
-        for (user, is_closed) in [("app", true), ("other", false)] {
+        for (rule, is_closed) in [("-client", true), ("-lpos", false)] {
             let mut node = TwoClients::new(seed);
             let requests = format!("MULTI; {SLOW_SCRIPT} 1 a; CLIENT TRACKING ON BCAST; EXEC");
             node.start(node.app, &format!("{requests}; ECHO open"));
-            node.call(&format!("ACL SETUSER {user} -client"));
+            node.call(&format!("ACL SETUSER app {rule}"));
             let replies = node.finish();
             assert!(replies.contains("*2\r\n_\r\n+OK"), "seed {seed}: {replies}");
             assert_eq!(!replies.contains("open"), is_closed, "seed {seed}: {replies}");

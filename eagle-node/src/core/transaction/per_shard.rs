@@ -237,7 +237,8 @@ impl Core {
             }
         }
         self.hold.load.count_try_lock(!is_fully_locked);
-        if is_fully_locked {
+        // A part may have waited for the disk. The second attempt checks the permissions again.
+        if is_fully_locked && !self.is_check_outdated(&self.ongoing.fan_outs[index as usize].meta) {
             return self.commit_transaction(index, state, now);
         }
         self.release_locks(&state.locks, conn);

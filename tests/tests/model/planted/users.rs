@@ -65,7 +65,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a transaction starts a feed with revoked permissions",
         file: "eagle-node/src/core/users.rs",
-        original: "self.access.user_state == UserState::Outdated",
+        original: "session.access.user_state == UserState::Outdated",
         mutated: "false",
         found_by: DetectingTest {
             file: "tests/tests/model/revocation.rs",
