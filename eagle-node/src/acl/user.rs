@@ -41,6 +41,8 @@ pub struct AclUser {
 impl AclUser {
     /// The ID that no user of an ACL has.
     pub const NO_ID: u64 = u64::MAX;
+    /// Stands for the default user as long as that needs no login.
+    pub(crate) const ANONYMOUS_ID: u64 = u64::MAX - 1;
 
     /// What remains of a deleted user while its commands end. It has no permissions.
     pub(crate) fn deleted(name: &[u8]) -> Self {

@@ -82,6 +82,7 @@ use crate::{
 pub struct SharedState {
     config: RcuCell<Arc<Config>>,
     config_version: CachePadded<AtomicU64>,
+    acl_version: CachePadded<AtomicU64>,
     client_ids: AtomicU64,
     denial_ids: AtomicU64,
     /// The next entry IDs of the command logs: slow commands, large requests and large replies.
@@ -312,6 +313,7 @@ impl SharedState {
         Self {
             config: RcuCell::new(Arc::new(config)),
             config_version: CachePadded::default(),
+            acl_version: CachePadded::default(),
             client_ids: AtomicU64::new(1),
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
@@ -415,13 +417,27 @@ impl SharedState {
         self.config_version.load(Ordering::Acquire)
     }
 
+    /// The version of the configuration that has last changed the users.
+    #[inline]
+    pub(crate) fn acl_version(&self) -> u64 {
+        self.acl_version.load(Ordering::Acquire)
+    }
+
     /// Replaces the configuration with the result of `change`, which may run more than once.
     ///
     /// # Errors
     /// The error of `change`. Nothing is replaced then.
     pub fn change_config<E>(&self, change: impl Fn(&Config) -> Result<Config, E>) -> Result<(), E> {
-        self.config.update(|current| change(current).map(Arc::new))?;
-        self.config_version.fetch_add(1, Ordering::AcqRel);
+        let changes_users = std::cell::Cell::new(false);
+        self.config.update(|current| {
+            let changed = change(current)?;
+            changes_users.set(!Arc::ptr_eq(&current.acl, &changed.acl));
+            Ok(Arc::new(changed))
+        })?;
+        let version = self.config_version.fetch_add(1, Ordering::AcqRel) + 1;
+        if changes_users.get() {
+            self.acl_version.fetch_max(version, Ordering::AcqRel);
+        }
         Ok(())
     }
 

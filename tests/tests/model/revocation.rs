@@ -120,6 +120,39 @@ fn a_read_that_is_on_its_way_to_the_shards_is_checked_again() {
 }
 
 #[test]
+fn a_new_password_ends_the_wait_of_a_client_without_a_login() {
+    // It has connected while there was a password, and so is not logged in, as in Redis.
+    for seed in seeds(0..12) {
+        let mut node = TwoClients::new(seed);
+        node.call("CONFIG SET requirepass first");
+        node.app = node.sim.connect(0);
+        node.call("ACL SETUSER default nopass");
+        node.start(node.app, "BLPOP list 0");
+        node.call("CONFIG SET requirepass second");
+        node.call("RPUSH list item");
+        assert!(node.finish().starts_with("-NOPERM"), "seed {seed}");
+        assert_eq!(node.call("LINDEX list 0"), "item", "seed {seed}");
+    }
+}
+
+#[test]
+fn the_deletion_of_documents_ends_with_its_permission() {
+    // It takes many turns.
+    for seed in seeds(0..4) {
+        let mut node = TwoClients::new(seed);
+        node.call("FT.CREATE index SCHEMA n NUMERIC");
+        for first in (0..12_000).step_by(500) {
+            let script = format!("for\ti={first},{first}+499\tdo\tredis.call('HSET',i,'n',1)end");
+            node.call(&format!("EVAL {script} 0"));
+        }
+        node.sim.deliver_in_turn(node.app, b"FT.DROPINDEX index DD\r\n");
+        node.call("ACL SETUSER app -ft.dropindex");
+        assert!(node.finish().starts_with("-NOPERM"), "seed {seed}");
+        assert_ne!(node.call("DBSIZE"), "Integer(0)", "seed {seed}");
+    }
+}
+
+#[test]
 fn a_denied_command_does_not_affect_those_that_wait_with_it() {
     // Pipelined commands of several shards lock their keys together.
     for seed in seeds(0..12) {

@@ -292,7 +292,11 @@ impl Session {
     }
 
     fn update_check_flags(&mut self) {
-        self.access.user_id = if self.is_of_node() { AclUser::NO_ID } else { self.user.id() };
+        self.access.user_id = match self.access.auth_state {
+            _ if self.is_of_node() => AclUser::NO_ID,
+            AuthState::Authenticated => self.user.id(),
+            _ => AclUser::ANONYMOUS_ID,
+        };
         self.access.is_restricted = !self.user.is_unrestricted();
         self.access.needs_checks = self.access.is_restricted
             || self.routing.is_some()

@@ -12,10 +12,10 @@ use ahash::AHashMap;
 use eagle_resp::Args;
 
 use crate::{
-    acl::{Acl, AclDenial, AclUser},
+    acl::{AclDenial, AclUser},
     core::{
         Core, dispatch::checks::denial_line, metrics::errors::EXEC_ABORTED,
-        rpc::merge::encode_error,
+        rpc::merge::encode_error, transaction::fan_out::FanOut,
     },
     engine::request::{PeerRequest, RequestContext, RequestKind, RequestMeta, RequestScope},
     origin::{ConnId, CoreId, TurnTime},
@@ -25,29 +25,28 @@ use crate::{
 /// The newest users by their IDs. It is only filled once a request has missed a change.
 #[derive(Debug, Default)]
 pub(crate) struct NewestUsers {
-    config_version: u64,
-    acl: Option<Arc<Acl>>,
+    acl_version: u64,
     by_id: AHashMap<u64, Arc<AclUser>>,
 }
 
 impl Core {
-    /// Whether the configuration has changed since a client's command was checked.
+    /// Whether the users have changed since a client's command was checked.
     #[inline]
     pub(crate) fn is_check_outdated(&self, meta: &RequestMeta) -> bool {
-        meta.config_version < self.shared.config_version()
+        meta.config_version < self.shared.acl_version()
             && meta.scope == RequestScope::Command
             && meta.user_id != AclUser::NO_ID
     }
 
     /// The newest version of the user of a request. A deleted user has no permissions.
     pub(crate) fn newest_user(&mut self, meta: &RequestMeta) -> Arc<AclUser> {
-        let users = &mut self.ongoing.newest_users;
-        if users.config_version != self.shared.config_version() {
-            let (version, config) = self.shared.config();
-            if users.acl.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &config.acl)) {
-                users.by_id = config.acl.users().map(|user| (user.id(), user.clone())).collect();
-            }
-            (users.config_version, users.acl) = (version, Some(config.acl.clone()));
+        let (users, version) = (&mut self.ongoing.newest_users, self.shared.acl_version());
+        if std::mem::replace(&mut users.acl_version, version) != version {
+            let acl = &self.shared.config().1.acl;
+            let anonymous = Some(acl.default_user()).filter(|it| it.allows_passwordless_login());
+            let all = acl.users().map(|user| (user.id(), user));
+            let all = all.chain(anonymous.map(|user| (AclUser::ANONYMOUS_ID, user)));
+            users.by_id = all.map(|(id, user)| (id, user.clone())).collect();
         }
         users.by_id.get(&meta.user_id).cloned().unwrap_or_else(|| AclUser::deleted(b"").into())
     }
@@ -102,18 +101,25 @@ impl Core {
     ) -> Option<Vec<u8>> {
         let (user, denied) = self.find_denial(conn, meta, args)?;
         let row = table::row(meta.spec);
-        if let Some(session) = self.sessions.take(conn) {
+        if user.id() != AclUser::NO_ID
+            && let Some(session) = self.sessions.take(conn)
+        {
             self.log_denied_command(&session, user.name(), (row, args), denied, now);
             self.sessions.put_back(session);
         }
         Some(encode_error(denial_line(user.name(), row, denied)))
     }
 
-    /// The same for a *fan-out*: a command that awaits other cores or a background job.
-    pub(crate) fn fan_out_denial_reply(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
+    /// The same for the client's *fan-out*: a command that awaits other cores or a background job.
+    pub(crate) fn fan_out_denial_reply(
+        &mut self,
+        client: ConnId,
+        index: u32,
+        now: TurnTime,
+    ) -> Option<Vec<u8>> {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let (conn, meta, args) = (fan_out.conn, fan_out.meta, std::mem::take(&mut fan_out.args));
-        let reply = self.denial_reply(conn, &meta, args.as_args(), now);
+        let (meta, args) = (fan_out.meta, std::mem::take(&mut fan_out.args));
+        let reply = self.denial_reply(client, &meta, args.as_args(), now);
         self.ongoing.fan_outs[index as usize].args = args;
         reply
     }
@@ -121,8 +127,8 @@ impl Core {
     /// The same, but only if its check is outdated.
     #[inline]
     pub(crate) fn recheck_permissions(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
-        let is_outdated = self.is_check_outdated(&self.ongoing.fan_outs[index as usize].meta);
-        is_outdated.then(|| self.fan_out_denial_reply(index, now))?
+        let FanOut { conn, ref meta, .. } = self.ongoing.fan_outs[index as usize];
+        self.is_check_outdated(meta).then(|| self.fan_out_denial_reply(conn, index, now))?
     }
 
     /// The error reply for a blocked command that may no longer run. The server's role may have

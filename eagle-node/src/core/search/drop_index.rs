@@ -153,7 +153,8 @@ impl Core {
         let id = fan_out.args.as_args().get(4).unwrap_or_default().to_vec();
         let is_usage_query = fan_out.args.as_args().get(3) == Some(QUERY_LAST_USE);
         let is_abandoned = client != NO_CLIENT
-            && !(self.sessions.is_open(client) && self.fan_out_denial_reply(index, now).is_none());
+            && !(self.sessions.is_open(client)
+                && self.fan_out_denial_reply(client, index, now).is_none());
         let time = self.shared.steady_time(now);
         if is_usage_query && can_drop && self.engine.shard.is_index_idle(&name, max_count, time) {
             let args = [&b"ft.dropindex"[..], &name, b"DD", DELETE_SLICE, &id];

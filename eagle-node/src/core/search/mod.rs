@@ -422,7 +422,7 @@ impl Core {
             error
         } else if !search.is_nested
             // The name of the index may refer to other keys by now.
-            && let Some(rejection) = self.fan_out_denial_reply(index, now)
+            && let Some(rejection) = self.fan_out_denial_reply(conn, index, now)
         {
             rejection
         } else if let Some(requests) = search.deferred.take() {

@@ -74,6 +74,36 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         },
     },
     SourceMutation {
+        name: "a read without locks keeps revoked permissions",
+        file: "eagle-node/src/core/transaction/per_shard.rs",
+        original: "self.is_check_outdated(&self.ongoing.fan_outs[index as usize].meta)",
+        mutated: "false",
+        found_by: DetectingTest {
+            name: "revocation::a_read_that_is_on_its_way_to_the_shards_is_checked_again",
+            ..WAITING_COMMANDS
+        },
+    },
+    SourceMutation {
+        name: "FT.DROPINDEX keeps revoked permissions",
+        file: "eagle-node/src/core/search/drop_index.rs",
+        original: "self.fan_out_denial_reply(client, index, now).is_none()",
+        mutated: "true",
+        found_by: DetectingTest {
+            name: "revocation::the_deletion_of_documents_ends_with_its_permission",
+            ..WAITING_COMMANDS
+        },
+    },
+    SourceMutation {
+        name: "a client without a login keeps revoked permissions",
+        file: "eagle-node/src/core/connection/mod.rs",
+        original: "AclUser::ANONYMOUS_ID",
+        mutated: "self.user.id()",
+        found_by: DetectingTest {
+            name: "revocation::a_new_password_ends_the_wait_of_a_client_without_a_login",
+            ..WAITING_COMMANDS
+        },
+    },
+    SourceMutation {
         name: "a feed outlasts a login that was revoked late",
         file: "eagle-node/src/core/users.rs",
         original: "acl.has_late_change(before, session.access.feed_started_us)",
