@@ -133,3 +133,23 @@ fn fields_keep_their_values_and_expiries_across_restarts() {
         node.wait(TIMEOUT).expect("it ends");
     }
 }
+
+#[test]
+fn a_read_on_a_replica_removes_no_field() {
+    // Its clock is ahead, so the field has expired only there. The primary then keeps it for good.
+    let clocks = [(); 2].map(|()| TestClock::new());
+    let servers = clocks.each_ref().map(|it| ServerProcess::eagledb_with(&it.variables(), &[]));
+    let [mut primary, mut replica] = servers.each_ref().map(|it| RawClient::connect(it.address()));
+    let call =
+        |conn: &mut RawClient, line: &str| conn.call_when_ready(&Vec::from_iter(line.split(' ')));
+    call(&mut replica, &format!("REPLICAOF 127.0.0.1 {}", servers[0].port()));
+    call(&mut primary, "HSET hash field value other value");
+    call(&mut primary, "HEXPIRE hash 100 FIELDS 1 field");
+    assert_eq!(call(&mut primary, "WAIT 1 0"), RespValue::Integer(1));
+    clocks[1].advance(Duration::from_secs(7200));
+    let missing = RespValue::Array(vec![RespValue::Integer(-2)]);
+    assert_eq!(call(&mut replica, "HTTL hash FIELDS 1 field"), missing);
+    call(&mut primary, "HPERSIST hash FIELDS 1 field");
+    assert_eq!(call(&mut primary, "WAIT 1 0"), RespValue::Integer(1));
+    assert_eq!(call(&mut replica, "HGET hash field"), RespValue::Bulk("value".into()));
+}

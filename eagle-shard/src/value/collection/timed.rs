@@ -115,6 +115,10 @@ impl Shard {
             return Ok(Some(found));
         }
         let Some(found) = self.remove_if_all_expired(db, key, found) else { return Ok(None) };
+        // `HTTL` on a replica must not remove a field that its primary may still keep.
+        if !self.exec_options.removes_expired {
+            return Ok(Some(found));
+        }
         let has_expired = |field: &&[u8]| {
             let time = self
                 .entries(&EXPIRING_HASH, found)
