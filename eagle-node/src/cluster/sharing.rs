@@ -22,7 +22,7 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
+    acl::{Acl, AclUser, DEFAULT_USER, NODE_USER, SetUserError},
     config::{Config, set::ConfigSetError, users},
     core::jobs::{ClusterChange, NodeRequests, SharedChange},
     shared::{SharedState, cluster::ClusterView},
@@ -52,7 +52,7 @@ pub(crate) enum SharingError {
     File(String),
     #[error("ERR {0}")]
     Directive(ConfigSetError),
-    #[error("NOPERM The user of this connection was changed while the command waited")]
+    #[error("{}", crate::acl::AUTHOR_CHANGED)]
     AuthorChanged,
     /// This node may run a release that cannot read the change.
     #[error("ERR Node {0} does not share users. Start all nodes with cluster-share-users yes")]
@@ -87,7 +87,8 @@ pub(crate) fn share(
         }
         // The author may have lost its permissions before it sent the command.
         let (_, config) = shared.config();
-        if !is_script && !config.acl.is_login_current(author) {
+        let is_revoked = author.name() != NODE_USER && config.acl.has_revoked_author(author);
+        if !is_script && (is_revoked || !config.acl.is_login_current(author)) {
             return Err(SharingError::AuthorChanged);
         }
         let (entry, deleted) = entry_for(change, &view.topology, &config)?;
@@ -194,7 +195,9 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
         nodes.retain(|node| {
             let announced_ms = view.topology.announced_timeout_ms(*node);
             let timeout_ms = own_timeout_ms.max(announced_ms.unwrap_or_default());
-            let lease_ms = if view.topology.slots_of(*node).is_empty() { 0 } else { timeout_ms };
+            let may_serve = !view.topology.slots_of(*node).is_empty()
+                || view.topology.is_migration_target(*node);
+            let lease_ms = if may_serve { timeout_ms } else { 0 };
             start.elapsed() < Duration::from_millis(lease_ms.max(PROPAGATION_TIMEOUT_MS))
         });
         if nodes.is_empty() || is_script {

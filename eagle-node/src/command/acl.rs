@@ -12,7 +12,7 @@ use eagle_shard::{
 
 use crate::{
     acl::{
-        AclDenial, AclUser, DEFAULT_USER, SetUserError,
+        AUTHOR_CHANGED, AclDenial, AclUser, DEFAULT_USER,
         log::{AclLogEntry, merge_logs},
         selector::{self, AclSelector},
     },
@@ -271,16 +271,19 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
     let rules: Vec<&[u8]> = call.args.iter().skip(3).collect();
     let name = &call.args[2];
     let with_user = |current: &Config| {
-        let acl = current.acl.with_user(name, &rules, current.default_channel_access())?;
-        Ok::<_, SetUserError>(Config { acl: acl.into(), ..current.clone() })
+        if !call.session.is_of_node() && current.acl.has_revoked_author(&call.session.user) {
+            return Err(AUTHOR_CHANGED.into());
+        }
+        let acl = current.acl.with_user(name, &rules, current.default_channel_access());
+        Ok(Config { acl: acl.map_err(|error| error.error_line())?.into(), ..current.clone() })
     };
     let outcome = match core.config().cluster.shares_users() {
         true => with_user(core.config())
             .map(|_| share(call, SharedChange::SetUser(call.args.from(2).into()))),
         false => core.shared().change_config(with_user).map(|()| StartOutcome::FanOut),
     };
-    Ok(outcome.unwrap_or_else(|error| {
-        call.reply.error_bytes(&error.error_line());
+    Ok(outcome.unwrap_or_else(|line: Vec<u8>| {
+        call.reply.error_bytes(&line);
         StartOutcome::Replied
     }))
 }

@@ -153,6 +153,17 @@ fn the_deletion_of_documents_ends_with_its_permission() {
 }
 
 #[test]
+fn a_revoked_administrator_does_not_undo_its_revocation() {
+    // Its command runs before its core has loaded the change.
+    for seed in seeds(0..12) {
+        let mut node = TwoClients::new(seed);
+        node.sim.deliver(node.admin, b"ACL SETUSER app -@all\r\n");
+        node.start(node.app, "ACL SETUSER app +@all");
+        assert!(node.call("ACL DRYRUN app PING").contains("no permissions"), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_denied_command_does_not_affect_those_that_wait_with_it() {
     // Pipelined commands of several shards lock their keys together.
     for seed in seeds(0..12) {

@@ -241,6 +241,14 @@ impl Core {
                                    or script";
             return session.reply_error(NOT_IN_TRANSACTION);
         }
+        // Other nodes have the writes from after a change of users. Only a primary has a lease.
+        if self.may_have_revoked(session, context.now)
+            && self.cluster().is_some_and(|(view, _)| view.topology.slots_of(view.me).is_empty())
+            && !self.search_targets().1.is_empty()
+        {
+            return session
+                .reply_error("CLUSTERDOWN This node has not caught up with the shared users");
+        }
         let local: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
         if !self.has_credit_for_all(session, &local) {
             return DispatchFlow::Wait;

@@ -237,8 +237,12 @@ impl Core {
             }
         }
         self.hold.load.count_try_lock(!is_fully_locked);
-        // A part may have waited for the disk. The second attempt checks the permissions again.
-        if is_fully_locked && !self.is_check_outdated(&self.ongoing.fan_outs[index as usize].meta) {
+        if is_fully_locked {
+            // A part may have waited for the disk.
+            for command in &batch.commands {
+                let denial = self.recheck_permissions(*command, now);
+                self.ongoing.fan_outs[*command as usize].reply_override = denial;
+            }
             return self.commit_transaction(index, state, now);
         }
         self.release_locks(&state.locks, conn);

@@ -58,8 +58,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a command with locks keeps revoked permissions",
         file: "eagle-node/src/core/transaction/per_shard.rs",
-        original: "self.recheck_permissions(*command, now)",
-        mutated: "None",
+        original: "batch.parts.retain(|part| part.fan_out != *command);",
+        mutated: "return true;",
         found_by: WAITING_COMMANDS,
     },
     SourceMutation {
@@ -76,8 +76,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a read without locks keeps revoked permissions",
         file: "eagle-node/src/core/transaction/per_shard.rs",
-        original: "self.is_check_outdated(&self.ongoing.fan_outs[index as usize].meta)",
-        mutated: "false",
+        original: "self.ongoing.fan_outs[*command as usize].reply_override = denial;",
+        mutated: "drop(denial);",
         found_by: DetectingTest {
             name: "revocation::a_read_that_is_on_its_way_to_the_shards_is_checked_again",
             ..WAITING_COMMANDS
