@@ -4,9 +4,9 @@
 use fastrand::Rng;
 
 use crate::{
-    operation::{Command, Operation, RequestForm, library},
-    recipe::Recipe,
-    themes::{THEMES, Theme, ThemeMixing},
+    operation::{CellCommand, CellOperation, RequestForm, library},
+    recipe::WorldRecipe,
+    themes::{DataTheme, THEMES, ThemeMixing},
 };
 
 /// The hash tags of the cells in a cluster, with their slots.
@@ -15,13 +15,13 @@ pub(crate) const TAGS: [(&str, u16); 3] = [("{b}", 3300), ("{c}", 7365), ("{a}",
 /// The numbers of elements of a new key. The larger ones exceed the limits of packed values.
 const LENGTHS: [usize; 8] = [0, 2, 4, 4, 6, 41, 150, 700];
 
-pub(crate) struct Cell {
+pub(crate) struct KeyCell {
     pub id: usize,
     pub name: String,
     /// Its index in [`TAGS`].
     pub tag: usize,
     prefix: String,
-    pub themes: Vec<Theme>,
+    pub themes: Vec<DataTheme>,
     /// The keys of each theme.
     pub keys: Vec<Vec<String>>,
     /// The rounds in which clients use it.
@@ -35,8 +35,8 @@ pub(crate) struct Cell {
     long_timeout: &'static str,
 }
 
-impl Cell {
-    pub(crate) fn draw(id: usize, round: usize, recipe: &Recipe, rng: &mut Rng) -> Self {
+impl KeyCell {
+    pub(crate) fn draw(id: usize, round: usize, recipe: &WorldRecipe, rng: &mut Rng) -> Self {
         let drawn = THEMES.iter().filter(|theme| recipe.has(theme.name)).copied();
         let (extras, mut themes): (Vec<_>, Vec<_>) =
             drawn.partition(|it| it.mixing == ThemeMixing::Extra);
@@ -56,7 +56,9 @@ impl Cell {
         themes.extend(extras.into_iter().filter(|_| first.create.is_some()));
         // The model repeats a cell's whole history, which is slow for changes of definitions.
         let may_last = themes.iter().all(|theme| theme.cell_reads.is_empty());
-        let rounds = if may_last && (recipe.has("expiry") || rng.u8(..3) == 0) {
+        let rounds = if recipe.has("short-lives") {
+            2
+        } else if may_last && (recipe.has("expiry") || rng.u8(..3) == 0) {
             rng.usize(..3).min(1) + usize::from(recipe.has("light-load"))
         } else {
             0
@@ -126,20 +128,20 @@ impl Cell {
     }
 
     /// Draws a command from a [template](crate::themes).
-    pub(crate) fn command(&self, template: &str, theme: usize, rng: &mut Rng) -> Command {
+    pub(crate) fn command(&self, template: &str, theme: usize, rng: &mut Rng) -> CellCommand {
         let args = template.split(' ').map(|word| {
             let word = rng.choice(Vec::from_iter(word.split('|'))).expect("a word");
             self.expand(word, theme, rng)
         });
-        Command::find(args.collect()).expect("templates have known commands")
+        CellCommand::find(args.collect()).expect("templates have known commands")
     }
 
-    fn operation(&self, form: RequestForm, commands: Vec<Command>) -> Operation {
-        Operation { db: self.first_db(), ..Operation::new(Some(self.id), form, commands) }
+    fn operation(&self, form: RequestForm, commands: Vec<CellCommand>) -> CellOperation {
+        CellOperation { db: self.first_db(), ..CellOperation::new(Some(self.id), form, commands) }
     }
 
     /// The operations that fill its keys.
-    pub(crate) fn creation(&self, recipe: &Recipe, rng: &mut Rng) -> Vec<Operation> {
+    pub(crate) fn creation(&self, recipe: &WorldRecipe, rng: &mut Rng) -> Vec<CellOperation> {
         let lengths = if recipe.has("large-values") { &LENGTHS[..] } else { &LENGTHS[..5] };
         let (mut operations, no_key) = (Vec::new(), vec![String::new()]);
         for (nth, theme) in self.themes.iter().enumerate() {
@@ -150,7 +152,7 @@ impl Cell {
                 let lines =
                     create(key, len).into_iter().map(|it| it.replace("LABELS a", "LABELS $c"));
                 let expires = recipe.has("expiry")
-                    && !recipe.has("eviction")
+                    && recipe.allows_expiry()
                     && !key.is_empty()
                     && rng.u8(..3) == 0;
                 let lines = lines.chain(expires.then(|| format!("PEXPIRE {key} 500|2000")));
@@ -169,7 +171,7 @@ impl Cell {
     }
 
     /// The operations that remove all of its state.
-    pub(crate) fn removal(&self) -> Vec<Operation> {
+    pub(crate) fn removal(&self) -> Vec<CellOperation> {
         let keys = Vec::from_iter(self.all_keys().into_iter().cloned()).join(" ");
         let del = format!("DEL {keys} $c");
         let lines = ["SELECT 1", &del, "SELECT 0", &del];
@@ -178,25 +180,34 @@ impl Cell {
             .into_iter()
             .chain(others.copied())
             .map(|line| self.command(line, 0, &mut Rng::new()));
-        commands.map(|command| Operation::new(None, RequestForm::Plain, vec![command])).collect()
+        commands
+            .map(|command| CellOperation::new(None, RequestForm::Plain, vec![command]))
+            .collect()
+    }
+
+    /// The operations that let about half of its keys expire before the next round.
+    pub(crate) fn short_lives(&self, rng: &mut Rng) -> Vec<CellOperation> {
+        let keys = self.all_keys().into_iter().filter(|_| rng.bool());
+        let commands = keys.map(|key| vec![CellCommand::parse(&format!("PEXPIRE {key} 50"))]);
+        commands.map(|commands| self.operation(RequestForm::Plain, commands)).collect()
     }
 
     /// Removes the fields of hashes that have expired. Until then, `HLEN` may count such a field.
-    pub(crate) fn expiry(&self) -> Vec<Operation> {
+    pub(crate) fn expiry(&self) -> Vec<CellOperation> {
         let reads = self
             .all_keys()
             .into_iter()
-            .map(|key| Command::parse(&format!("HMGET {key} m0 m1 m2 m3 m4 m5 t n")));
+            .map(|key| CellCommand::parse(&format!("HMGET {key} m0 m1 m2 m3 m4 m5 t n")));
         let reads =
-            Operation { is_read: false, ..self.operation(RequestForm::Exec, reads.collect()) };
+            CellOperation { is_read: false, ..self.operation(RequestForm::Exec, reads.collect()) };
         let dbs = [self.first_db(), Some(1)].into_iter().take(1 + usize::from(self.has_databases));
         dbs.filter(|_| self.has("hashes") || self.has("indexes"))
-            .map(|db| Operation { db, ..reads.clone() })
+            .map(|db| CellOperation { db, ..reads.clone() })
             .collect()
     }
 
     /// The commands that read all state of a key.
-    pub(crate) fn key_reads(&self, key: &str) -> Vec<Command> {
+    pub(crate) fn key_reads(&self, key: &str) -> Vec<CellCommand> {
         let mut reads = vec!["TYPE k", "PEXPIRETIME k"];
         reads.extend(self.themes.iter().flat_map(|theme| theme.key_reads));
         // `SORT` can store a list in any cell.
@@ -207,15 +218,15 @@ impl Cell {
             reads.push("DEBUG DIGEST-VALUE k");
         }
         let with_key = |read: &str| format!("{read} ").replace(" k ", &format!(" {key} "));
-        reads.into_iter().map(|read| Command::parse(with_key(read).trim_end())).collect()
+        reads.into_iter().map(|read| CellCommand::parse(with_key(read).trim_end())).collect()
     }
 
     /// The operations that read all of its state. The first reads all keys atomically.
-    pub(crate) fn audit(&self) -> Vec<Operation> {
+    pub(crate) fn audit(&self) -> Vec<CellOperation> {
         let mut reads =
             Vec::from_iter(self.all_keys().into_iter().flat_map(|key| self.key_reads(key)));
         if self.has_databases && !reads.is_empty() {
-            let select = |db| vec![Command::parse(&format!("SELECT {db}"))];
+            let select = |db| vec![CellCommand::parse(&format!("SELECT {db}"))];
             reads = [reads.clone(), select(1), reads, select(0)].concat();
         }
         let of_keys = (!reads.is_empty()).then(|| self.operation(RequestForm::Exec, reads));
@@ -226,7 +237,7 @@ impl Cell {
             )
         });
         let mut audit = Vec::from_iter(
-            of_keys.into_iter().chain(others).map(|it| Operation { is_read: true, ..it }),
+            of_keys.into_iter().chain(others).map(|it| CellOperation { is_read: true, ..it }),
         );
         audit.last_mut().expect("a cell has state").ends_audit = true;
         audit

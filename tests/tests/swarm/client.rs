@@ -10,15 +10,15 @@ use eagle_resp::{RespValue, value::frame_len};
 
 use crate::{
     connection::{PASSWORD, loopback},
-    history::OperationRecord,
-    operation::{Words, encode_all, now, words},
-    recipe::Recipe,
-    replies, statistics,
+    operation::{CommandWords, encode_all, now, words},
+    oracle::{history::OperationRecord, replies},
+    recipe::WorldRecipe,
+    statistics,
 };
 
 /// How a client leaves, once it has sent its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Departure {
+pub(crate) enum ClientDeparture {
     Close,
     HalfClose,
     Reset,
@@ -29,11 +29,11 @@ pub(crate) enum Departure {
 /// An operation that awaits its replies.
 struct PendingOperation {
     record: OperationRecord,
-    requests: Vec<Words>,
+    requests: Vec<CommandWords>,
     replies: Vec<RespValue>,
 }
 
-pub(crate) struct Client {
+pub(crate) struct AppClient {
     pub number: u32,
     /// The index of its node.
     pub node: usize,
@@ -41,7 +41,7 @@ pub(crate) struct Client {
     pub id: Option<i64>,
     pub stream: TcpStream,
     pub is_closed: bool,
-    pub departure: Option<Departure>,
+    pub departure: Option<ClientDeparture>,
     /// Whether a command has succeeded on it.
     pub was_served: bool,
     /// Whether it has got `CLIENT UNBLOCK` since it was last idle.
@@ -56,9 +56,14 @@ pub(crate) struct Client {
 
 const GREETING_REPLIES: usize = 4;
 
-impl Client {
+impl AppClient {
     /// Outside a cluster, it closes at once on a replica, whose reads may be stale.
-    pub(crate) fn connect(number: u32, node: usize, port: u16, recipe: &Recipe) -> Option<Self> {
+    pub(crate) fn connect(
+        number: u32,
+        node: usize,
+        port: u16,
+        recipe: &WorldRecipe,
+    ) -> Option<Self> {
         let mut stream = TcpStream::connect(loopback(port)).ok()?;
         let hello = format!("HELLO {} AUTH app {PASSWORD}", recipe.protocol());
         let durability = ["PING", "CLIENT DURABILITY always", "CLIENT DURABILITY no"];
@@ -99,7 +104,7 @@ impl Client {
 
     /// Whether [`Self::step`] would read what arrives.
     pub(crate) fn is_reading(&self) -> bool {
-        !matches!(self.departure, Some(Departure::StopReading(until)) if now() < until)
+        !matches!(self.departure, Some(ClientDeparture::StopReading(until)) if now() < until)
     }
 
     /// The operation whose reply comes next.
@@ -146,19 +151,20 @@ impl Client {
         };
         self.output.drain(..len);
         match self.departure.filter(|_| self.output.is_empty()) {
-            Some(Departure::Close) => self.is_closed = true,
-            Some(Departure::HalfClose) => drop(self.stream.shutdown(Shutdown::Write)),
-            Some(Departure::Reset) => drop(self.stream.write(b"RESET\r\nQUIT\r\n")),
-            Some(Departure::StopReading(_)) | None => {}
+            Some(ClientDeparture::Close) => self.is_closed = true,
+            Some(ClientDeparture::HalfClose) => drop(self.stream.shutdown(Shutdown::Write)),
+            Some(ClientDeparture::Reset) => drop(self.stream.write(b"RESET\r\nQUIT\r\n")),
+            Some(ClientDeparture::StopReading(_)) | None => {}
         }
     }
 
     fn receive(&mut self, reply: RespValue, ended: &mut Vec<OperationRecord>) {
         if self.greeting.len() < GREETING_REPLIES {
             self.greeting.push(reply);
-            let [_, _, id, role] = &self.greeting[..] else { return };
+            let [hello, _, id, role] = &self.greeting[..] else { return };
             let is_primary = replies::parts(role)[0] == RespValue::Bulk("master".into());
             match id {
+                _ if matches!(hello, RespValue::Error(_)) => self.is_closed = true,
                 RespValue::Integer(id) if is_primary || !self.needs_primary => self.id = Some(*id),
                 _ => self.is_closed = true,
             }
@@ -177,6 +183,13 @@ impl Client {
             self.is_unblocked &= !self.pending.is_empty();
             ended.push(record);
         }
+    }
+
+    /// Whether it has the start of an array or a string that ends its oldest operation.
+    pub(crate) fn has_partial_reply(&self) -> bool {
+        let is_last = |it: &PendingOperation| it.replies.len() + 1 == it.requests.len();
+        self.pending.front().is_some_and(is_last)
+            && matches!(self.input[..], [b'*' | b'$', b'0'..=b'9', ..])
     }
 
     /// The operations that it has sent without getting their replies.

@@ -14,11 +14,11 @@ use eagle_tests::{
 use fastrand::Rng;
 
 use crate::{
-    cell::Cell,
-    operation::{Command, Operation, RequestForm, Words},
-    recipe::Recipe,
-    replies::lists,
-    themes::{Samples, THEMES},
+    cell::KeyCell,
+    operation::{CellCommand, CellOperation, CommandWords, RequestForm},
+    oracle::replies::lists,
+    recipe::WorldRecipe,
+    themes::{ArgumentSamples, THEMES},
 };
 
 /// Commands that are never sent, or that cannot succeed, with the reason.
@@ -68,7 +68,7 @@ const NEEDS: [(&str, &str); 2] =
     [("IDMP IDMPAUTO XIDMPRECORD", "idempotent-adds"), ("TS.CREATERULE", "compaction-rules")];
 
 /// The samples that all themes share. They come before those of a registered type.
-const SAMPLES: Samples = &[
+const SAMPLES: ArgumentSamples = &[
     ("seconds", &["1", "2", "3", "1000"]),
     ("timeout", &["0.005", "0.03", "0.00$b"]),
     ("cursor", &["0"]),
@@ -81,7 +81,7 @@ const INTEGERS: [i64; 9] = [0, 1, 1, 2, 2, 3, 5, -1, 100];
 /// The lengths of long values.
 const LENGTHS: [usize; 5] = [130, 600, 3000, 9000, 70_000];
 
-type Syntax = (&'static CommandSpec, Vec<ArgSyntax>);
+type CommandSyntax = (&'static CommandSpec, Vec<ArgSyntax>);
 
 pub(crate) fn is_excluded(name: &str) -> bool {
     EXCLUDED.iter().any(|(names, _)| lists(names, name))
@@ -107,8 +107,8 @@ fn is_for_cells(spec: &CommandSpec) -> bool {
 
 /// The commands of one world.
 pub(crate) struct CommandMix {
-    recipe: Recipe,
-    syntaxes: Vec<Syntax>,
+    recipe: WorldRecipe,
+    syntaxes: Vec<CommandSyntax>,
     /// It gives values that are unusual or invalid.
     grammar: CommandGenerator,
     forms: Vec<RequestForm>,
@@ -116,7 +116,7 @@ pub(crate) struct CommandMix {
 
 impl CommandMix {
     /// Takes the commands that the model has.
-    pub(crate) fn new(recipe: &Recipe, known: &BTreeSet<String>) -> Self {
+    pub(crate) fn new(recipe: &WorldRecipe, known: &BTreeSet<String>) -> Self {
         let is_possible = |spec: &&CommandSpec| {
             let is_query = spec.keys.is_empty();
             known.contains(spec.name)
@@ -143,32 +143,31 @@ impl CommandMix {
     }
 
     /// A random operation on a cell.
-    pub(crate) fn operation(&self, cell: &Cell, wall_ms: u64, rng: &mut Rng) -> Operation {
+    pub(crate) fn operation(&self, cell: &KeyCell, wall_ms: u64, rng: &mut Rng) -> CellOperation {
         let db = cell.first_db().map(|_| u8::from(rng.u8(..4) == 0));
         if self.recipe.has("flushes") && rng.u8(..150) == 0 {
             let lines = ["FLUSHALL", "FLUSHALL ASYNC", "FLUSHDB", "FUNCTION FLUSH", "SWAPDB 0 1"];
             let line = lines[rng.usize(..lines.len() - usize::from(db.is_none()))];
             let form = if rng.bool() { RequestForm::Plain } else { RequestForm::Exec };
-            return Operation { db, ..Operation::new(None, form, vec![Command::parse(line)]) };
+            return CellOperation {
+                db,
+                ..CellOperation::new(None, form, vec![CellCommand::parse(line)])
+            };
         }
         let function = cell.has("functions").then(|| RequestForm::Function(cell.name.clone()));
         let mut form =
             rng.choice(Vec::from_iter(self.forms.iter().cloned().chain(function))).expect("a form");
         let count = if form == RequestForm::Plain { 1 } else { rng.usize(1..=3) };
         let mut commands = Vec::from_iter((0..count).map(|_| self.command(cell, wall_ms, rng)));
-        let is_message = |command: &Command| command.spec.group == CommandGroup::PubSub;
-        if commands.iter().filter(|it| is_message(it)).count() > 1
-            && !self.recipe.has("message-order")
-        {
-            commands.truncate(1);
-        }
+        let is_message = |command: &CellCommand| command.spec.group == CommandGroup::PubSub;
         // The Raft log orders the users of a group and the indexes of a cluster.
         let is_shared = self.recipe.is_cluster() || cell.has("users");
-        let is_separate = |command: &Command| {
+        let is_separate = |command: &CellCommand| {
             let is_definition = command.spec.keys.is_empty()
                 && !is_message(command)
                 && !command.spec.flags.contains(CommandFlags::READONLY);
             is_definition && (is_shared || !self.recipe.has("definitions-in-transactions"))
+                || is_message(command) && !self.recipe.has("message-order")
         };
         if let Some(at) = commands.iter().position(is_separate) {
             (form, commands) = (RequestForm::Plain, vec![commands.swap_remove(at)]);
@@ -183,10 +182,15 @@ impl CommandMix {
         let delay = if is_slow { 300_000 } else { 0 };
         let omits_keys = self.recipe.has("undeclared-keys") && rng.bool();
         let declared_keys = if omits_keys { rng.usize(..3) } else { usize::MAX };
-        Operation { db, delay, declared_keys, ..Operation::new(Some(cell.id), form, commands) }
+        CellOperation {
+            db,
+            delay,
+            declared_keys,
+            ..CellOperation::new(Some(cell.id), form, commands)
+        }
     }
 
-    fn command(&self, cell: &Cell, wall_ms: u64, rng: &mut Rng) -> Command {
+    fn command(&self, cell: &KeyCell, wall_ms: u64, rng: &mut Rng) -> CellCommand {
         loop {
             let is_extra = rng.u8(..8) == 0;
             let index = rng.usize(..if is_extra { cell.themes.len() } else { cell.keys.len() });
@@ -216,8 +220,12 @@ impl CommandMix {
                     let args = spec.name.split('|').map(Vec::from).collect();
                     let mut builder =
                         ArgumentBuilder { mix: self, cell, index, spec, wall_ms, args };
-                    builder.push_all(arguments, rng);
-                    Command { spec, args: builder.args }
+                    let mut arguments = arguments.clone();
+                    if self.recipe.has("shuffled-options") && rng.u8(..3) == 0 {
+                        swap_options(&mut arguments, rng);
+                    }
+                    builder.push_all(&arguments, rng);
+                    CellCommand { spec, args: builder.args }
                 }
             };
             if self.is_judgeable(&command, cell) {
@@ -226,18 +234,19 @@ impl CommandMix {
         }
     }
 
-    fn is_judgeable(&self, command: &Command, cell: &Cell) -> bool {
+    fn is_judgeable(&self, command: &CellCommand, cell: &KeyCell) -> bool {
         let is_own = |index: &usize| {
             cell.all_keys().iter().any(|key| key.as_bytes() == command.args[*index])
         };
         let syntax = command.spec.syntax;
-        // A key with an expiry time may be evicted, which no client would see.
         let may_expire =
             command.spec.writes() && (syntax.contains("seconds") || syntax.contains("period"));
         // Valkey, and so EagleDB, takes a start without an end.
         let is_extension = lists("bitcount", command.spec.name) && command.args.len() == 3;
         // Such scores are all at one place, and equal distances have no order.
         let is_undefined = command.has_word("STOREDIST");
+        // Redis cuts this index to 32 bits.
+        let is_cut = lists("lset", command.spec.name) && command.args[2].len() > 9;
         let is_missing = |(words, ingredient): &(&str, &str)| {
             !self.recipe.has(ingredient) && words.split(' ').any(|word| command.has_word(word))
         };
@@ -245,13 +254,13 @@ impl CommandMix {
         let is_slow = lists("lcs", command.spec.name) && self.recipe.has("large-values");
         let is_unfit = NEEDS.iter().any(is_missing)
             || is_slow
-            || (is_extension || is_undefined) && self.recipe.has("redis")
-            || may_expire && self.recipe.has("eviction");
+            || (is_extension || is_undefined || is_cut) && self.recipe.has("redis")
+            || may_expire && !self.recipe.allows_expiry();
         command.key_indices().iter().all(is_own) && !is_unfit
     }
 
     /// A command that belongs to no cell. Its reply is not judged.
-    pub(crate) fn inspection(known: &BTreeSet<String>, rng: &mut Rng) -> Words {
+    pub(crate) fn inspection(known: &BTreeSet<String>, rng: &mut Rng) -> CommandWords {
         let specs = drawable().filter(|spec| !is_for_cells(spec) && known.contains(spec.name));
         let spec = rng.choice(Vec::from_iter(specs)).expect("a command");
         let grammar = CommandGenerator::new(std::iter::empty(), 3, 0);
@@ -261,15 +270,24 @@ impl CommandMix {
     }
 }
 
+/// Swaps two arguments that begin with a keyword. Most commands accept any order of those.
+fn swap_options(arguments: &mut [ArgSyntax], rng: &mut Rng) {
+    let is_option = |at: &usize| arguments[*at].token.is_some() || arguments[*at].optional;
+    let options = Vec::from_iter((0..arguments.len()).filter(is_option));
+    if let (Some(first), Some(second)) = (rng.choice(&options), rng.choice(&options)) {
+        arguments.swap(*first, *second);
+    }
+}
+
 /// Draws the arguments of one command. Most of them are valid, and collide with those of others.
 struct ArgumentBuilder<'a> {
     mix: &'a CommandMix,
-    cell: &'a Cell,
+    cell: &'a KeyCell,
     /// The index of the cell's theme.
     index: usize,
     spec: &'static CommandSpec,
     wall_ms: u64,
-    args: Words,
+    args: CommandWords,
 }
 
 impl ArgumentBuilder<'_> {
@@ -353,7 +371,7 @@ impl ArgumentBuilder<'_> {
             _ if recipe.has("odd-arguments") && rng.u8(..12) == 0 => {
                 let plain =
                     ArgSyntax { token: None, optional: false, multiple: false, ..argument.clone() };
-                let mut values = Words::new();
+                let mut values = CommandWords::new();
                 self.mix.grammar.push_argument(rng, &plain, &mut values);
                 return values.swap_remove(0);
             }

@@ -10,8 +10,8 @@ use eagle_resp::RespValue;
 use eagle_tests::{cluster::text, raw_client::RawClient, wait::TIMEOUT};
 
 use crate::{
-    Checked,
-    operation::{Operation, Words, encode_all, words},
+    RuleResult,
+    operation::{CellOperation, CommandWords, encode_all, words},
     statistics,
 };
 
@@ -23,7 +23,9 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
 }
 
 /// Polls until `probe` gives a value. It may fail at once, or say what it is waiting for.
-pub(crate) fn wait_for<T>(mut probe: impl FnMut() -> Checked<Result<T, String>>) -> Checked<T> {
+pub(crate) fn wait_for<T>(
+    mut probe: impl FnMut() -> RuleResult<Result<T, String>>,
+) -> RuleResult<T> {
     let start = Instant::now();
     loop {
         match probe()? {
@@ -34,13 +36,13 @@ pub(crate) fn wait_for<T>(mut probe: impl FnMut() -> Checked<Result<T, String>>)
     }
 }
 
-pub(crate) struct Connection {
+pub(crate) struct NodeConnection {
     client: RawClient,
     /// The push messages that have arrived between replies.
     pub pushes: Vec<RespValue>,
 }
 
-impl Connection {
+impl NodeConnection {
     pub(crate) fn open(port: u16, protocol: u8) -> Option<Self> {
         let client = RawClient::try_connect(loopback(port)).ok()?;
         let mut connection = Self { client, pushes: Vec::new() };
@@ -57,7 +59,7 @@ impl Connection {
         self.call_words(words(line))
     }
 
-    pub(crate) fn call_words(&mut self, args: Words) -> Option<RespValue> {
+    pub(crate) fn call_words(&mut self, args: CommandWords) -> Option<RespValue> {
         let requests = [args];
         let reply = self.exchange(&encode_all(&requests), 1)?.pop()?;
         statistics::count_success(&requests[0], &reply);
@@ -65,7 +67,7 @@ impl Connection {
     }
 
     /// Returns the result of an operation.
-    pub(crate) fn run(&mut self, operation: &Operation) -> Option<RespValue> {
+    pub(crate) fn run(&mut self, operation: &CellOperation) -> Option<RespValue> {
         let requests = operation.requests();
         Some(operation.result(self.exchange(&encode_all(&requests), requests.len())?))
     }

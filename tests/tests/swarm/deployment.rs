@@ -6,10 +6,10 @@
 use std::{
     collections::BTreeSet,
     env, fs,
-    os::unix::process::ExitStatusExt as _,
+    os::unix::{fs::symlink, process::ExitStatusExt as _},
     path::{Path, PathBuf},
     process::ExitStatus,
-    sync::mpsc::Sender,
+    sync::{Arc, mpsc::Sender},
     thread,
     time::{Duration, Instant},
 };
@@ -27,16 +27,18 @@ use eagle_tests::{
 use fastrand::Rng;
 
 use crate::{
-    Checked,
+    RuleResult,
     cell::TAGS,
-    connection::{Connection, PASSWORD, loopback, wait_for},
+    connection::{NodeConnection, PASSWORD, loopback, wait_for},
     directives,
-    history::Round,
-    links::Links,
-    node::{Node, PORTS_PER_NODE},
+    links::NodeLinks,
+    node::{NodeProcess, PORTS_PER_NODE},
     operation::now,
-    recipe::{CLUSTER, GROUP, REPLICAS, REPLICATED_CLUSTER, Recipe, SINGLE},
-    replies::{self, Permit},
+    oracle::{
+        history::RoundHistory,
+        replies::{self, PermittedFailure},
+    },
+    recipe::{CLUSTER, GROUP, REPLICAS, REPLICATED_CLUSTER, SINGLE, WorldRecipe},
     statistics,
 };
 
@@ -44,6 +46,7 @@ pub(crate) const NODES_MAX: u16 = 4;
 /// The node timeout of the worlds whose faults need a failover. The others have an hour.
 pub(crate) const NODE_TIMEOUT_MS: u64 = 1000;
 const STOPS: [&str; 4] = ["SHUTDOWN", "SHUTDOWN NOW", "SHUTDOWN FORCE", "SHUTDOWN SAVE NOW FORCE"];
+pub(crate) const SKEW_MS_MAX: u64 = 300;
 const BUS_OFFSET: u16 = 10_000;
 /// For how long all nodes may be ready while writes fail. They learn of a failure with a delay.
 const FALSE_READINESS_MAX: Duration = Duration::from_secs(10);
@@ -57,9 +60,12 @@ pub(crate) struct KnownNames {
 
 /// A node, with the means to inject faults into it.
 pub(crate) struct NodeHost {
-    pub node: Node,
+    pub node: NodeProcess,
     pub machine: TestMachine,
-    pub marks: MarkFile,
+    pub clock: TestClock,
+    /// How far its clock is ahead of that of the world.
+    skew_ms: u64,
+    pub marks: Arc<MarkFile>,
     pub calls: CallPlan,
     /// The node that a plain replica follows.
     pub follows: Option<usize>,
@@ -67,40 +73,47 @@ pub(crate) struct NodeHost {
     pub is_old: bool,
 }
 
-pub(crate) struct Deployment<'a> {
-    pub recipe: &'a Recipe,
+pub(crate) struct WorldServers<'a> {
+    pub recipe: &'a WorldRecipe,
     pub vocabulary: &'a KnownNames,
     pub top: PathBuf,
     pub hosts: Vec<NodeHost>,
-    pub clock: TestClock,
-    pub links: Links,
+    /// The time of the wall clock, in milliseconds since 1970.
+    pub wall_ms: u64,
+    pub links: NodeLinks,
     pub rng: Rng,
     /// The directives that all nodes have.
     pub shared_config: Vec<String>,
     /// The current round, without the clients' records.
-    pub round: Round,
+    pub round: RoundHistory,
     /// Directives that override all others until the round ends.
     pub overrides: Vec<String>,
     /// The commands that end the faults of this round on each node.
     pub undo: Vec<String>,
     /// Makes the clients send their next operations at once.
     pub bursts: Option<Sender<()>>,
+    /// How many requests for bursts are left out, so that the round begins during an event.
+    pub skipped_bursts: u8,
+    /// The keys of a cell that is in use.
+    pub live_keys: Vec<String>,
+    /// Connections that stay open until the round ends.
+    pub lock_holders: Vec<NodeConnection>,
     /// The times before and after a snapshot that is yet to be audited.
     pub snapshot: Option<(u64, u64)>,
     pub has_short_timeout: bool,
     /// Whether the index of the documents has been created.
     pub has_index: bool,
     /// The logins with a password that was revoked before.
-    pub revoked: Vec<Connection>,
+    pub revoked: Vec<NodeConnection>,
     /// Whether a copy of the data folder is to be audited after this round.
     pub copies_folder: bool,
     /// Directives that an operator has added to all nodes for good.
     pub added_config: Vec<String>,
 }
 
-impl<'a> Deployment<'a> {
+impl<'a> WorldServers<'a> {
     pub(crate) fn new(
-        recipe: &'a Recipe,
+        recipe: &'a WorldRecipe,
         vocabulary: &'a KnownNames,
         top: &Path,
         port: u16,
@@ -115,17 +128,20 @@ impl<'a> Deployment<'a> {
         };
         let can_lose_power = recipe.has_any("power-loss host-power-loss unsynced-power-loss");
         let hosts = (0..count).map(|nth| {
-            let node = Node::new(top, &format!("n{nth}"), port + nth as u16 * PORTS_PER_NODE);
+            let node =
+                NodeProcess::new(top, &format!("n{nth}"), port + nth as u16 * PORTS_PER_NODE);
             NodeHost {
                 machine: TestMachine::new(node.file("machine"), can_lose_power),
-                marks: MarkFile::create(&node.file("marks")).expect("a writable folder"),
+                clock: TestClock::new(),
+                skew_ms: if recipe.has("clock-skew") { rng.u64(..SKEW_MS_MAX) } else { 0 },
+                marks: MarkFile::create(&node.file("marks")).expect("a writable folder").into(),
                 calls: CallPlan::new(None),
                 is_old: recipe.has("previous-release"),
                 follows: (recipe.shape() == REPLICAS && nth > 0).then(|| rng.usize(..nth)),
                 node,
             }
         });
-        let (mut hosts, mut links) = (Vec::from_iter(hosts), Links::default());
+        let (mut hosts, mut links) = (Vec::from_iter(hosts), NodeLinks::default());
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
         for (from, to) in
             pairs.filter(|(from, to)| from != to && recipe.has_any("cut-link lasting-cut"))
@@ -148,15 +164,18 @@ impl<'a> Deployment<'a> {
             recipe,
             vocabulary,
             top: top.into(),
+            wall_ms: hosts[0].clock.now_ms(),
             hosts,
-            clock: TestClock::new(),
             links,
             rng,
             shared_config,
-            round: Round::default(),
+            round: RoundHistory::default(),
             overrides: Vec::new(),
             undo: Vec::new(),
             bursts: None,
+            skipped_bursts: 0,
+            live_keys: Vec::new(),
+            lock_holders: Vec::new(),
             snapshot: None,
             has_short_timeout: false,
             has_index: false,
@@ -166,7 +185,7 @@ impl<'a> Deployment<'a> {
         }
     }
 
-    pub(crate) fn node(&self, index: usize) -> &Node {
+    pub(crate) fn node(&self, index: usize) -> &NodeProcess {
         &self.hosts[index].node
     }
 
@@ -174,13 +193,29 @@ impl<'a> Deployment<'a> {
         0..self.hosts.len()
     }
 
+    /// Advances the wall clocks, and undoes their steps.
+    pub(crate) fn advance_clocks(&mut self, by_ms: u64) {
+        self.wall_ms += by_ms;
+        self.hosts.iter().for_each(|host| host.clock.set(self.wall_ms + host.skew_ms));
+    }
+
     pub(crate) fn trace(&mut self, text: impl Into<String>) {
         self.round.trace.push((now(), text.into()));
     }
 
+    /// A connection for an operator. It does not wait long if a disk may have failed, since writes
+    /// then wait until that is repaired.
+    pub(crate) fn connect(&self, index: usize, protocol: u8) -> Option<NodeConnection> {
+        let connection = NodeConnection::open(self.node(index).port, protocol)?;
+        if self.round.permits.contains(&PermittedFailure::DiskError) {
+            connection.set_timeout(Duration::from_secs(2));
+        }
+        Some(connection)
+    }
+
     /// Sends a command to a node, and records its reply.
     pub(crate) fn ask(&mut self, index: usize, line: &str) -> Option<RespValue> {
-        let reply = self.node(index).ask(line);
+        let reply = self.connect(index, 2).and_then(|mut it| it.call(line));
         let shown = reply.as_ref().map_or("no reply".into(), replies::show);
         self.trace(format!("n{index}: {line:.200} => {shown:.200}"));
         reply
@@ -191,15 +226,19 @@ impl<'a> Deployment<'a> {
     }
 
     /// For an operator's command that has failed. Only a fault excuses that.
-    pub(crate) fn excuse(&self, command: &str) -> Checked {
+    pub(crate) fn excuse(&self, command: &str) -> RuleResult {
         let is_excused = self.has_short_timeout
-            || self.round.permits.contains(&Permit::DiskError)
-            || self.round.permits.contains(&Permit::Busy);
+            || self.round.permits.contains(&PermittedFailure::DiskError)
+            || self.round.permits.contains(&PermittedFailure::Busy);
         if is_excused { Ok(()) } else { Err(format!("a refusal without a cause: {command}")) }
     }
 
     /// Lets the clients send, and returns at a random moment of their operations.
     pub(crate) fn await_burst(&mut self) {
+        if let Some(left) = self.skipped_bursts.checked_sub(1) {
+            self.skipped_bursts = left;
+            return;
+        }
         self.bursts.iter().for_each(|bursts| _ = bursts.send(()));
         thread::sleep(Duration::from_micros([100, 500, 1000, 2000, 5000][self.rng.usize(..5)]));
     }
@@ -298,7 +337,13 @@ impl<'a> Deployment<'a> {
     }
 
     pub(crate) fn backup_url(&self) -> String {
-        format!("file://{}/backup", self.top.display())
+        format!("file://{}/store/backup", self.top.display())
+    }
+
+    /// Makes the folder of the backup lead to another beside it.
+    pub(crate) fn link_store(&self, target: &str) {
+        let [next, link] = ["next", "store"].map(|name| self.top.join(name));
+        symlink(target, &next).and_then(|()| fs::rename(next, link)).expect("a writable folder");
     }
 
     /// Directives that a node may take now, unless an ingredient requires another value.
@@ -314,7 +359,10 @@ impl<'a> Deployment<'a> {
 
     /// Starts a node with a new configuration.
     pub(crate) fn start(&mut self, index: usize) {
-        let drawn = self.draw_directives(index);
+        let mut drawn = self.draw_directives(index);
+        if self.recipe.has("replica-defaults") && self.hosts[index].follows.is_some() {
+            drawn.extend(directives::draw_for_replica(&self.vocabulary.directives, &mut self.rng));
+        }
         let lines = [self.shared_config.clone(), drawn, self.required_config(index)].concat();
         self.node(index).write_config(&lines);
         self.trace(format!("n{index}: configured with {}", lines.join("; ").replace('\n', "; ")));
@@ -349,18 +397,18 @@ impl<'a> Deployment<'a> {
             host.machine.sync(dir);
         }
         let program = if host.is_old { previous_release_path() } else { eagledb_path() };
-        host.node.start(&program, &self.clock, &variables);
+        host.node.start(&program, &host.clock, &variables);
         statistics::count("starts");
     }
 
-    pub(crate) fn kill(&mut self, index: usize) -> Checked {
+    pub(crate) fn kill(&mut self, index: usize) -> RuleResult {
         let status = self.hosts[index].node.kill();
         self.trace(format!("n{index}: killed"));
         status.filter(|it| it.signal() != Some(9)).map_or(Ok(()), |it| self.judge_exit(index, it))
     }
 
     /// Stops a node as an operator does. A signal that is ignored is repeated, as the manual says.
-    pub(crate) fn stop(&mut self, index: usize) -> Checked {
+    pub(crate) fn stop(&mut self, index: usize) -> RuleResult {
         self.trace(format!("n{index}: stops"));
         let line = self.rng.choice(STOPS).expect("a command");
         if self.rng.u8(..3) == 0 || self.node(index).ask(line).is_some() {
@@ -369,7 +417,7 @@ impl<'a> Deployment<'a> {
         let mut signalled = Instant::now();
         let status = wait_for(|| {
             if signalled.elapsed() > Duration::from_secs(12)
-                || Connection::open(self.node(index).port, 2)
+                || NodeConnection::open(self.node(index).port, 2)
                     .is_some_and(|_| signalled.elapsed() > Duration::from_secs(3))
             {
                 self.node(index).signal("TERM");
@@ -388,11 +436,11 @@ impl<'a> Deployment<'a> {
         }
     }
 
-    fn judge_exit(&mut self, index: usize, status: ExitStatus) -> Checked {
+    fn judge_exit(&mut self, index: usize, status: ExitStatus) -> RuleResult {
         self.trace(format!("n{index}: has ended with {status}"));
         let may = |permit| self.round.permits.contains(&permit);
-        if status.signal() == Some(9) && may(Permit::Exit)
-            || status.code() == Some(1) && may(Permit::DiskError)
+        if status.signal() == Some(9) && may(PermittedFailure::Exit)
+            || status.code() == Some(1) && may(PermittedFailure::DiskError)
         {
             return Ok(());
         }
@@ -401,7 +449,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Fails if a log has this text.
-    pub(crate) fn check_logs(&self, failure: &str, text: &str) -> Checked {
+    pub(crate) fn check_logs(&self, failure: &str, text: &str) -> RuleResult {
         for log in self.hosts.iter().map(|host| host.node.log()) {
             if let Some(at) = log.find(text) {
                 return Err(format!("{failure}: {:.600}", &log[at..]));
@@ -416,7 +464,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Restarts the nodes that have ended, as a supervisor does.
-    pub(crate) fn supervise(&mut self) -> Checked {
+    pub(crate) fn supervise(&mut self) -> RuleResult {
         for index in self.all() {
             if let Some(status) = self.hosts[index].node.take_exit() {
                 self.judge_exit(index, status)?;
@@ -432,7 +480,7 @@ impl<'a> Deployment<'a> {
         &mut self,
         failure: &str,
         mut holds: impl FnMut(&mut Self) -> bool,
-    ) -> Checked {
+    ) -> RuleResult {
         wait_for(|| {
             self.supervise()?;
             Ok(holds(self).then_some(()).ok_or_else(|| failure.to_owned()))
@@ -440,7 +488,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Repeats a command until it succeeds.
-    pub(crate) fn insist(&mut self, index: usize, line: &str) -> Checked {
+    pub(crate) fn insist(&mut self, index: usize, line: &str) -> RuleResult {
         self.wait_until(&format!("a command never succeeds: {line:.24}"), |it| {
             it.succeeds(index, line)
         })
@@ -451,16 +499,20 @@ impl<'a> Deployment<'a> {
     }
 
     pub(crate) fn info(&self, index: usize, section: &str, field: &str) -> Option<String> {
-        Connection::open(self.node(index).port, 2)?.info(section, field)
+        NodeConnection::open(self.node(index).port, 2)?.info(section, field)
     }
 
     /// Starts all nodes, and forms the deployment as the manual describes.
-    pub(crate) fn form(&mut self) -> Checked {
+    pub(crate) fn form(&mut self) -> RuleResult {
+        fs::create_dir(self.top.join("objects")).expect("a writable folder");
+        self.link_store("objects");
+        self.advance_clocks(0);
         self.all().for_each(|index| self.start(index));
         if self.recipe.is_cluster() {
             let known = format!("cluster_known_nodes:{}", self.hosts.len());
-            let knows_all =
-                |node: &Node| node.ask("CLUSTER INFO").is_some_and(|it| text(&it).contains(&known));
+            let knows_all = |node: &NodeProcess| {
+                node.ask("CLUSTER INFO").is_some_and(|it| text(&it).contains(&known))
+            };
             self.wait_until("no cluster forms", |it| {
                 it.hosts.iter().all(|host| knows_all(&host.node))
             })?;
@@ -475,14 +527,16 @@ impl<'a> Deployment<'a> {
             }
         }
         self.heal()?;
-        let (section, field, value) = match self.recipe.shape() {
-            _ if self.recipe.has("backup") => ("persistence", "eagle_backup_state", "ok"),
-            REPLICATED_CLUSTER => ("replication", "eagle_replicas_in_sync", "1"),
-            _ => return Ok(()),
-        };
-        self.wait_until(&format!("{field} does not become {value}"), |it| {
-            let mut primaries = it.all().filter(|index| it.is_primary(*index));
-            primaries.all(|index| it.info(index, section, field).is_some_and(|it| it == value))
+        let states = [
+            (self.recipe.has("backup"), "eagle_backup_state", "ok"),
+            (self.recipe.shape() == REPLICATED_CLUSTER, "eagle_replicas_in_sync", "1"),
+        ];
+        states.into_iter().filter(|row| row.0).try_for_each(|(_, field, value)| {
+            self.wait_until(&format!("{field} does not become {value}"), |it| {
+                let mut primaries = it.all().filter(|index| it.is_primary(*index));
+                primaries
+                    .all(|index| it.info(index, "default", field).is_some_and(|it| it == value))
+            })
         })
     }
 
@@ -500,8 +554,10 @@ impl<'a> Deployment<'a> {
     }
 
     /// Ends all faults, and waits until all nodes are ready. A write must then succeed.
-    pub(crate) fn heal(&mut self) -> Checked {
+    pub(crate) fn heal(&mut self) -> RuleResult {
         self.links.cut([]);
+        self.link_store("objects");
+        self.advance_clocks(0);
         self.overrides.clear();
         for index in self.all() {
             self.hosts[index].calls.disarm();
@@ -528,6 +584,8 @@ impl<'a> Deployment<'a> {
             if is_late { Err(failure) } else { Ok(Err(failure)) }
         })?;
         self.trace("all are ready");
+        // They must not outlast the round, since they delay its audits.
+        self.lock_holders.drain(..).for_each(|mut holder| drop(holder.read()));
         self.wait_until("a revoked login stays", |it| {
             it.revoked.retain_mut(|login| login.call("PING").is_some());
             it.revoked.is_empty()
@@ -535,12 +593,12 @@ impl<'a> Deployment<'a> {
     }
 
     /// Waits until the loss of any one node can be survived.
-    pub(crate) fn await_redundancy(&mut self) -> Checked {
+    pub(crate) fn await_redundancy(&mut self) -> RuleResult {
         if self.recipe.has("trust-in-ready") || self.recipe.shape() & (SINGLE | REPLICAS) != 0 {
             return Ok(());
         }
         // A replaced node is listed until its successor has taken its place.
-        let has_voters = |node: &Node, count: usize| {
+        let has_voters = |node: &NodeProcess, count: usize| {
             let health = http::get_as(
                 loopback(node.admin_port()),
                 "/health",
@@ -558,7 +616,7 @@ impl<'a> Deployment<'a> {
     }
 }
 
-impl Drop for Deployment<'_> {
+impl Drop for WorldServers<'_> {
     fn drop(&mut self) {
         for (mark, name) in MARKS.iter().enumerate() {
             let count = self.hosts.iter().map(|host| host.marks.count(mark)).sum();

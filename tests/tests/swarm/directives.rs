@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use eagle_node::config::table::{ConfigField, TABLE};
 use fastrand::Rng;
 
-use crate::recipe::Recipe;
+use crate::recipe::WorldRecipe;
 
 /// These affect no reply. They are drawn for each start of each node, and for `CONFIG SET`.
 const OF_EACH_NODE: &str = "\
@@ -103,7 +103,7 @@ pub(crate) fn drawable() -> impl Iterator<Item = &'static str> {
 
 fn draw(
     list: &'static str,
-    recipe: &Recipe,
+    recipe: &WorldRecipe,
     known: &BTreeSet<String>,
     rng: &mut Rng,
 ) -> Vec<String> {
@@ -117,15 +117,22 @@ fn draw(
 
 /// Lines for the configuration of one start. `known` has the directives of the program.
 pub(crate) fn draw_for_node(
-    recipe: &Recipe,
+    recipe: &WorldRecipe,
     known: &BTreeSet<String>,
     rng: &mut Rng,
 ) -> Vec<String> {
     draw(OF_EACH_NODE, recipe, known, rng)
 }
 
+/// Other defaults for new values. What a plain replica stores must not depend on them.
+pub(crate) fn draw_for_replica(known: &BTreeSet<String>, rng: &mut Rng) -> Vec<String> {
+    let is_default = |name: &&str| ["bf-", "cf-", "ts-"].iter().any(|it| name.starts_with(it));
+    let recipe = WorldRecipe { seed: 0, ingredients: drawable().filter(is_default).collect() };
+    draw(OF_THE_WORLD, &recipe, known, rng)
+}
+
 /// Lines for all nodes and the model.
-pub(crate) fn draw_for_world(recipe: &Recipe, known: &BTreeSet<String>) -> Vec<String> {
+pub(crate) fn draw_for_world(recipe: &WorldRecipe, known: &BTreeSet<String>) -> Vec<String> {
     let mut lines = draw(OF_THE_WORLD, recipe, known, &mut recipe.rng("directives"));
     lines.extend(recipe.has("subscribers").then(|| "notify-keyspace-events KAn".into()));
     // A busy machine must not cut a search short.

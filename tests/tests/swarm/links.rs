@@ -11,26 +11,26 @@ use std::{
 use crate::connection::loopback;
 
 /// A sender, a receiver, and whether it is the cluster bus between them.
-pub(crate) type Link = (usize, usize, bool);
+pub(crate) type NodeLink = (usize, usize, bool);
 
 #[derive(Default)]
 struct LinkState {
     /// The links whose bytes are held back.
-    cut: BTreeSet<Link>,
+    cut: BTreeSet<NodeLink>,
     is_closed: bool,
 }
 
-type Shared = Arc<(Mutex<LinkState>, Condvar)>;
+type SharedLinkState = Arc<(Mutex<LinkState>, Condvar)>;
 
 #[derive(Default)]
-pub(crate) struct Links {
-    state: Shared,
+pub(crate) struct NodeLinks {
+    state: SharedLinkState,
     ports: Vec<u16>,
 }
 
-impl Links {
+impl NodeLinks {
     /// Opens a port for the connections of one node to a port of another, and returns it.
-    pub(crate) fn add_proxy(&mut self, (from, to, is_bus): Link, target: u16) -> u16 {
+    pub(crate) fn add_proxy(&mut self, (from, to, is_bus): NodeLink, target: u16) -> u16 {
         let listener = TcpListener::bind(loopback(0)).expect("a free port");
         let (port, state) = (listener.local_addr().expect("an address").port(), self.state.clone());
         self.ports.push(port);
@@ -49,13 +49,13 @@ impl Links {
     }
 
     /// Holds back the bytes of these links, and releases all others.
-    pub(crate) fn cut(&self, links: impl IntoIterator<Item = Link>) {
+    pub(crate) fn cut(&self, links: impl IntoIterator<Item = NodeLink>) {
         self.state.0.lock().expect("no proxy has panicked").cut = links.into_iter().collect();
         self.state.1.notify_all();
     }
 }
 
-fn forward(mut source: &TcpStream, mut sink: &TcpStream, link: Link, state: &Shared) {
+fn forward(mut source: &TcpStream, mut sink: &TcpStream, link: NodeLink, state: &SharedLinkState) {
     let (mut buffer, _) = (vec![0; 64 << 10], sink.set_nodelay(true));
     loop {
         let len = source.read(&mut buffer).unwrap_or(0);
@@ -72,7 +72,7 @@ fn forward(mut source: &TcpStream, mut sink: &TcpStream, link: Link, state: &Sha
     }
 }
 
-impl Drop for Links {
+impl Drop for NodeLinks {
     fn drop(&mut self) {
         self.state.0.lock().expect("no proxy has panicked").is_closed = true;
         self.cut([]);

@@ -4,43 +4,35 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `recipe` | draws the ingredients of a world, and lists the known faults |
+//! | `recipe`, `subjects` | draws the ingredients of a world, and lists the known faults |
 //! | `themes`, `cell` | the sets of keys that are judged together, and their audits |
 //! | `commands`, `operation` | draws operations, and turns them into requests |
 //! | `directives` | draws configurations |
 //! | `deployment`, `node`, `links` | runs the servers |
-//! | `faults`, `operators`, `folders` | the events of a round, and what each permits |
+//! | `events` | the events of a round, and what each permits |
 //! | `workload`, `client`, `connection` | the clients |
 //! | `world` | runs the rounds |
-//! | `history`, `replies` | what the clients have seen, and what of it is compared |
-//! | `search`, `model` | finds a serial order for each cell |
-//! | `copies`, `subscribers` | the rules for replicas, snapshots, backups and listeners |
+//! | `oracle` | judges what the clients have seen, and each copy of the data |
 //! | `runner`, `statistics` | runs many worlds, shrinks a failure, and counts what was reached |
 
 mod cell;
 mod client;
 mod commands;
 mod connection;
-mod copies;
 mod deployment;
 mod directives;
-mod faults;
-mod folders;
-mod history;
+mod events;
 mod links;
-mod model;
 mod node;
 mod operation;
-mod operators;
+mod oracle;
 mod recipe;
-mod replies;
 mod runner;
-mod search;
 mod statistics;
-mod subscribers;
+mod subjects;
 mod themes;
 mod workload;
 mod world;
 
 /// The first line of an error names the rule that is broken.
-type Checked<T = ()> = Result<T, String>;
+type RuleResult<T = ()> = Result<T, String>;

@@ -10,14 +10,14 @@ use eagle_resp::RespValue;
 use eagle_tests::{clock::TestClock, http, process::send_signal};
 
 use crate::{
-    Checked,
-    connection::{Connection, loopback, wait_for},
+    RuleResult,
+    connection::{NodeConnection, loopback, wait_for},
 };
 
 /// A node has its client port, and then its admin port, `primary-port` and `tls-port`.
 pub(crate) const PORTS_PER_NODE: u16 = 4;
 
-pub(crate) struct Node {
+pub(crate) struct NodeProcess {
     pub name: String,
     pub port: u16,
     /// Its data folder. Its other files are beside that.
@@ -25,7 +25,7 @@ pub(crate) struct Node {
     child: Option<Child>,
 }
 
-impl Node {
+impl NodeProcess {
     pub(crate) fn new(top: &Path, name: &str, port: u16) -> Self {
         Self { name: name.into(), port, dir: top.join(name), child: None }
     }
@@ -96,7 +96,7 @@ impl Node {
 
     /// Sends a command on a new connection.
     pub(crate) fn ask(&self, line: &str) -> Option<RespValue> {
-        Connection::open(self.port, 2)?.call(line)
+        NodeConnection::open(self.port, 2)?.call(line)
     }
 
     /// Whether a path of its admin port gives 200.
@@ -105,12 +105,12 @@ impl Node {
     }
 
     /// Waits until it has loaded its data.
-    pub(crate) fn await_connection(&mut self, protocol: u8) -> Checked<Connection> {
+    pub(crate) fn await_connection(&mut self, protocol: u8) -> RuleResult<NodeConnection> {
         wait_for(|| {
             if let Some(status) = self.take_exit() {
                 return Err(format!("a start has failed: {status}\n{}", self.log_tail()));
             }
-            let mut connection = Connection::open(self.port, protocol);
+            let mut connection = NodeConnection::open(self.port, protocol);
             let size = connection.as_mut().and_then(|connection| connection.call("DBSIZE"));
             let connection = connection.filter(|_| matches!(size, Some(RespValue::Integer(_))));
             Ok(connection.ok_or(format!("a start does not end: {}", self.name)))
@@ -128,7 +128,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         self.kill();
     }

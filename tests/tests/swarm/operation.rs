@@ -6,10 +6,10 @@ use eagle_node::table::{self, FoundCommand};
 use eagle_resp::{OwnedArgs, RespValue, encode_into};
 use eagle_shard::spec::{CommandFlags, CommandSpec};
 
-use crate::replies;
+use crate::oracle::replies;
 
 /// The words of a request.
-pub(crate) type Words = Vec<Vec<u8>>;
+pub(crate) type CommandWords = Vec<Vec<u8>>;
 
 /// Microseconds since the test began. All threads use it to order their events.
 pub(crate) fn now() -> u64 {
@@ -18,12 +18,12 @@ pub(crate) fn now() -> u64 {
 }
 
 /// Splits a line at its spaces.
-pub(crate) fn words(line: &str) -> Words {
+pub(crate) fn words(line: &str) -> CommandWords {
     line.split(' ').map(Vec::from).collect()
 }
 
 /// The bytes of these requests.
-pub(crate) fn encode_all(requests: &[Words]) -> Vec<u8> {
+pub(crate) fn encode_all(requests: &[CommandWords]) -> Vec<u8> {
     let mut bytes = Vec::new();
     requests.iter().for_each(|args| encode_into(&mut bytes, args.iter().map(Vec::as_slice)));
     bytes
@@ -31,7 +31,8 @@ pub(crate) fn encode_all(requests: &[Words]) -> Vec<u8> {
 
 /// Lua for whether a reply refuses its command. A script then ends, so that it never runs in part.
 const IS_REFUSAL: &str = "local function refused(r) return type(r) == 'table' and r.err \
-    and not r.err:find('^ERR [^A]') and not r.err:find('^WRONGTYPE') end";
+    and (r.err:find('^ERR Script att') \
+    or not r.err:find('^ERR [^A]') and not r.err:find('^WRONGTYPE')) end";
 
 /// Lua that runs the commands in `args`, each after its number of words.
 const INTERPRETER: &str = "local r, at = {}, 2 while args[at] do \
@@ -49,14 +50,14 @@ pub(crate) fn library(name: &str, version: Option<u32>) -> String {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Command {
+pub(crate) struct CellCommand {
     pub spec: &'static CommandSpec,
-    pub args: Words,
+    pub args: CommandWords,
 }
 
-impl Command {
+impl CellCommand {
     /// `None` if the command table lacks it.
-    pub(crate) fn find(args: Words) -> Option<Self> {
+    pub(crate) fn find(args: CommandWords) -> Option<Self> {
         let name: OwnedArgs = args.iter().take(2).map(Vec::as_slice).collect();
         let FoundCommand::Command(row) = table::find(name.as_args()) else { return None };
         Some(Self { spec: row.spec, args })
@@ -96,13 +97,13 @@ pub(crate) enum RequestForm {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Operation {
+pub(crate) struct CellOperation {
     /// `None` if it affects all cells.
     pub cell: Option<usize>,
     /// The database that it selects first.
     pub db: Option<u8>,
     pub form: RequestForm,
-    pub commands: Vec<Command>,
+    pub commands: Vec<CellCommand>,
     /// The iterations of a script's loop between its commands.
     pub delay: u32,
     /// How many of its keys a script declares at most.
@@ -112,8 +113,8 @@ pub(crate) struct Operation {
     pub ends_audit: bool,
 }
 
-impl Operation {
-    pub(crate) fn new(cell: Option<usize>, form: RequestForm, commands: Vec<Command>) -> Self {
+impl CellOperation {
+    pub(crate) fn new(cell: Option<usize>, form: RequestForm, commands: Vec<CellCommand>) -> Self {
         let is_read = commands.iter().all(|it| it.spec.flags.contains(CommandFlags::READONLY));
         let declared_keys = usize::MAX;
         Self { cell, db: None, form, commands, delay: 0, declared_keys, is_read, ends_audit: false }
@@ -157,7 +158,7 @@ impl Operation {
     }
 
     /// The same with other commands. A function becomes a script, which reports no version.
-    pub(crate) fn with_commands(self, commands: Vec<Command>) -> Self {
+    pub(crate) fn with_commands(self, commands: Vec<CellCommand>) -> Self {
         let form = if let RequestForm::Function(_) = self.form {
             RequestForm::OpaqueScript
         } else {
@@ -166,7 +167,7 @@ impl Operation {
         Self { form, commands, ..self }
     }
 
-    pub(crate) fn requests(&self) -> Vec<Words> {
+    pub(crate) fn requests(&self) -> Vec<CommandWords> {
         let mut requests = Vec::from_iter(self.db.map(|db| words(&format!("SELECT {db}"))));
         let mut commands = self.commands.iter().map(|command| command.args.clone());
         match &self.form {
@@ -190,15 +191,15 @@ impl Operation {
         requests
     }
 
-    fn keys(&self) -> Words {
+    fn keys(&self) -> CommandWords {
         let keys = self.commands.iter().flat_map(|command| {
             command.key_indices().into_iter().map(|index| command.args[index].clone())
         });
         keys.take(self.declared_keys).collect()
     }
 
-    fn script(&self) -> Words {
-        let (keys, mut argv) = (self.keys(), Words::new());
+    fn script(&self) -> CommandWords {
+        let (keys, mut argv) = (self.keys(), CommandWords::new());
         let mut source = format!("{IS_REFUSAL} local r = {{}}");
         for (nth, command) in (1..).zip(&self.commands) {
             source += &format!(" r[{nth}] = redis.pcall('{}'", command.args[0].escape_ascii());
@@ -218,7 +219,7 @@ impl Operation {
         head.map(Vec::from).into_iter().chain(keys).chain(argv).collect()
     }
 
-    fn interpreted(&self, name: &str, script: &str) -> Words {
+    fn interpreted(&self, name: &str, script: &str) -> CommandWords {
         let keys = self.keys();
         let mut request = vec![name.into(), script.into(), keys.len().to_string().into()];
         request.extend(keys);
@@ -249,14 +250,14 @@ impl Operation {
     }
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for CellCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown: Vec<_> = self.args.iter().take(24).map(|arg| replies::show_bytes(arg)).collect();
         write!(f, "{}{}", shown.join(" "), if self.args.len() > 24 { " ..." } else { "" })
     }
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for CellOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.form)?;
         self.db.map_or(Ok(()), |db| write!(f, " in {db}"))?;

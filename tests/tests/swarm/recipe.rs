@@ -9,30 +9,34 @@ use fastrand::Rng;
 
 use crate::{
     directives,
-    faults::{FAULTS, RoundEvent},
-    folders::FOLDER_EVENTS,
-    operators::OPERATORS,
-    replies::{Permit, lists},
+    events::{
+        access::ACCESS_EVENTS,
+        faults::{FAULTS, RoundEvent},
+        folders::FOLDER_EVENTS,
+        operators::OPERATORS,
+    },
+    oracle::replies::{PermittedFailure, lists},
+    subjects::SUBJECTS,
     themes::THEMES,
 };
 
 /// A set of shapes.
-pub(crate) type Shapes = u8;
-pub(crate) const SINGLE: Shapes = 1;
+pub(crate) type ShapeSet = u8;
+pub(crate) const SINGLE: ShapeSet = 1;
 /// A primary with plain replicas.
-pub(crate) const REPLICAS: Shapes = 2;
-pub(crate) const GROUP: Shapes = 4;
+pub(crate) const REPLICAS: ShapeSet = 2;
+pub(crate) const GROUP: ShapeSet = 4;
 /// Three primaries.
-pub(crate) const CLUSTER: Shapes = 8;
+pub(crate) const CLUSTER: ShapeSet = 8;
 /// Two primaries with a replica each.
-pub(crate) const REPLICATED_CLUSTER: Shapes = 16;
-pub(crate) const CLUSTERS: Shapes = CLUSTER | REPLICATED_CLUSTER;
-pub(crate) const WITH_FAILOVER: Shapes = GROUP | REPLICATED_CLUSTER;
-pub(crate) const UNSHARDED: Shapes = SINGLE | REPLICAS | GROUP;
-pub(crate) const ALL: Shapes = UNSHARDED | CLUSTERS;
+pub(crate) const REPLICATED_CLUSTER: ShapeSet = 16;
+pub(crate) const CLUSTERS: ShapeSet = CLUSTER | REPLICATED_CLUSTER;
+pub(crate) const WITH_FAILOVER: ShapeSet = GROUP | REPLICATED_CLUSTER;
+pub(crate) const UNSHARDED: ShapeSet = SINGLE | REPLICAS | GROUP;
+pub(crate) const ALL: ShapeSet = UNSHARDED | CLUSTERS;
 
 /// The shapes other than one server. Each is an ingredient too.
-const SHAPES: [(&str, Shapes); 4] = [
+const SHAPES: [(&str, ShapeSet); 4] = [
     ("replicas", REPLICAS),
     ("group", GROUP),
     ("cluster", CLUSTER),
@@ -41,7 +45,7 @@ const SHAPES: [(&str, Shapes); 4] = [
 
 /// The ingredients that are no theme, directive, fault or operator: the shapes that can have each,
 /// and the percentage of their worlds that do.
-const FEATURES: &[(&str, Shapes, u8)] = &[
+const FEATURES: &[(&str, ShapeSet, u8)] = &[
     // Operations.
     ("exec", ALL, 60),
     ("watch", ALL, 30),
@@ -56,7 +60,10 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("flushes", UNSHARDED, 20),
     ("concurrent-queries", UNSHARDED, 50),
     ("expiry", ALL, 60),
-    ("undeclared-keys", UNSHARDED, 25),
+    ("short-lives", ALL, 25),
+    ("undeclared-keys", ALL, 25),
+    ("shuffled-options", ALL, 30),
+    ("admin-transactions", ALL, 30),
     ("function-scopes", UNSHARDED, 50),
     ("definitions-in-transactions", UNSHARDED, 50),
     ("message-order", UNSHARDED, 50),
@@ -68,7 +75,7 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("indexes", ALL, 20),
     ("users", GROUP, 20),
     // Clients.
-    ("light-load", ALL, 45),
+    ("light-load", ALL, 35),
     ("client-durability", ALL, 20),
     ("durable-clients", SINGLE | GROUP, 20),
     ("resp3", ALL, 30),
@@ -80,6 +87,9 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("shards", ALL, 85),
     ("changing-shards", ALL, 70),
     ("small-sizes", ALL, 70),
+    ("slow-marks", ALL, 25),
+    ("clock-skew", GROUP | CLUSTERS, 10),
+    ("replica-defaults", REPLICAS, 50),
     ("password", ALL, 20),
     ("tiering", ALL, 25),
     ("cold", ALL, 20),
@@ -88,13 +98,13 @@ const FEATURES: &[(&str, Shapes, u8)] = &[
     ("shared-users", CLUSTERS, 50),
     ("tls", GROUP, 25),
     ("save-before-power-loss", ALL, 50),
-    ("restore-if-empty", SINGLE | GROUP, 15),
+    ("restore-if-empty", SINGLE | GROUP | CLUSTER, 8),
     ("bad-byte", SINGLE | REPLICAS, 60),
     ("missing-volume", ALL, 50),
     ("pmem", ALL, 15),
     ("sync-always", ALL, 10),
     ("busy-scripts", ALL, 15),
-    ("backup", UNSHARDED, 25),
+    ("backup", ALL, 15),
     ("default-pipeline-order", ALL, 50),
     ("trust-in-ready", GROUP | CLUSTERS, 50),
     ("forced-failover", WITH_FAILOVER, 70),
@@ -165,10 +175,24 @@ const CONFLICTS: &[(&str, &str)] = &[
         "a replica of 0.4.0 shows later writes to an old password",
     ),
     ("eviction indexes", "an index has expiring fields, and takes memory"),
+    ("eviction short-lives", "the keys of cells could be evicted"),
+    ("clock-skew short-lives", "the model has one clock"),
+    ("clock-skew indexes", "the same"),
+    ("clock-skew streams", "the same"),
+    ("clock-skew timeseries", "the same"),
+    ("clock-skew documents", "the same"),
+    ("role-swap replica-defaults", "the model has the defaults of the first primary"),
+    ("backup detached-replica", "its writes would enter the backup"),
+    ("key-migration undeclared-keys", "as in Redis, a script fails at a key that has moved"),
+    ("redis users", "it prints some key patterns in a form that cannot be read again"),
+    ("redis shuffled-options", "Redis accepts other orders"),
 ];
 
 /// The first ingredient of each row does little without the others, which it brings along.
-const COMPANIONS: [&str; 5] = [
+const COMPANIONS: [&str; 8] = [
+    "store-outage backup",
+    "failing-reads cold",
+    "short-lives expiry",
     "script-kill busy-scripts slow-scripts opaque-scripts functions",
     "busy-scripts slow-scripts",
     "restore-if-empty backup",
@@ -177,13 +201,13 @@ const COMPANIONS: [&str; 5] = [
 ];
 
 #[derive(Clone, Debug)]
-pub(crate) struct Recipe {
+pub(crate) struct WorldRecipe {
     pub seed: u64,
     pub ingredients: BTreeSet<&'static str>,
 }
 
 pub(crate) fn all_events() -> impl Iterator<Item = &'static RoundEvent> {
-    FAULTS.iter().chain(OPERATORS).chain(FOLDER_EVENTS)
+    FAULTS.iter().chain(OPERATORS).chain(FOLDER_EVENTS).chain(ACCESS_EVENTS)
 }
 
 /// The names of all ingredients.
@@ -197,31 +221,30 @@ pub(crate) fn all_ingredients() -> BTreeSet<&'static str> {
         .collect()
 }
 
-impl Recipe {
-    /// `changes` names ingredients to add, and after a `-` those to leave out.
+impl WorldRecipe {
+    /// `changes` names a subject, ingredients to add, and after a `-` those to leave out.
     pub(crate) fn draw(seed: u64, changes: &str, with_known_faults: bool) -> Self {
         let mut rng = Rng::with_seed(seed);
         let chosen = SHAPES.iter().find(|(name, _)| lists(changes, name));
-        let drawn = SHAPES.get([0, 0, 1, 1, 1, 2, 3, 4, 4, 4, 4][rng.usize(..11)]);
+        let drawn = SUBJECTS.get(rng.usize(..SUBJECTS.len() * 5 / 4));
+        let subject = SUBJECTS.iter().find(|it| lists(changes, it.name)).or(drawn);
+        let shapes = [0, 0, 1, 1, 1, 2, 3, 4, 4, 4, 4].map(|nth| SHAPES.get(nth));
+        let fits = |shape| subject.is_none_or(|it| it.shapes & shape != 0);
+        let shapes = shapes.into_iter().filter(|row| fits(row.map_or(SINGLE, |row| row.1)));
+        let drawn = rng.choice(Vec::from_iter(shapes)).expect("a shape");
         let shape = chosen.or(drawn.filter(|(name, _)| !lists(changes, &format!("-{name}"))));
         let mut recipe = Self { seed, ingredients: shape.map(|row| row.0).into_iter().collect() };
-        let shape = recipe.shape();
-        let features = FEATURES.iter().filter(|(_, shapes, _)| shapes & shape != 0);
-        recipe.ingredients.extend(features.filter(|row| rng.u8(..100) < row.2).map(|row| row.0));
-        let themes = THEMES.iter().filter(|theme| FEATURES.iter().all(|row| row.0 != theme.name));
-        // The types of Redis itself are drawn twice as often.
-        let themes =
-            themes.flat_map(|theme| vec![theme.name; if theme.is_module() { 1 } else { 2 }]);
-        recipe.add_some(themes.collect(), 1..=6, &mut rng);
-        recipe.add_some(directives::drawable().collect(), 0..=30, &mut rng);
-        recipe.ingredients.extend(directives::FREQUENT.split(' ').filter(|_| rng.u8(..3) == 0));
+        // A subject takes the place of most other themes and events.
+        recipe.add_from_all(if subject.is_some() { 2 } else { 5 }, &mut rng);
+        if let Some(subject) = subject {
+            let frequent = subject.frequent.split(' ').filter(|_| rng.bool());
+            recipe.ingredients.extend(subject.required.split(' ').chain(frequent));
+        }
         // Only the other worlds are judged without any permit for refusals.
-        let has_outages = rng.u8(..5) > 0;
-        for (events, count) in [(FAULTS, 0..=5), (OPERATORS, 1..=5), (FOLDER_EVENTS, 0..=3)] {
-            let events = events.iter().filter(|event| event.shapes & shape != 0);
-            let events =
-                events.filter(|event| has_outages || !event.permits.contains(&Permit::Outage));
-            recipe.add_some(events.map(|event| event.name).collect(), count, &mut rng);
+        if rng.u8(..5) == 0 {
+            let outages =
+                all_events().filter(|event| event.permits.contains(&PermittedFailure::Outage));
+            outages.for_each(|event| _ = recipe.ingredients.remove(event.name));
         }
         for row in COMPANIONS {
             if row.split(' ').take(1).any(|name| recipe.has(name) || lists(changes, name)) {
@@ -229,7 +252,8 @@ impl Recipe {
             }
         }
         let all = all_ingredients();
-        for change in changes.split_ascii_whitespace() {
+        let is_ingredient = |change: &&str| SUBJECTS.iter().all(|it| it.name != *change);
+        for change in changes.split_ascii_whitespace().filter(is_ingredient) {
             let name = change.trim_start_matches('-');
             let name = *all.get(name).unwrap_or_else(|| panic!("no ingredient is named {name}"));
             if name == change {
@@ -237,6 +261,12 @@ impl Recipe {
             } else {
                 recipe.ingredients.remove(name)
             };
+        }
+        let events = all_events().map(|event| (event.name, event.shapes));
+        for (name, shapes) in events.chain(FEATURES.iter().map(|row| (row.0, row.1))) {
+            if shapes & recipe.shape() == 0 {
+                recipe.ingredients.remove(name);
+            }
         }
         recipe.remove_conflicts(CONFLICTS);
         if !with_known_faults {
@@ -248,6 +278,31 @@ impl Recipe {
             }
         }
         recipe
+    }
+
+    /// Adds features and directives, and up to `most` themes and events of each list.
+    fn add_from_all(&mut self, most: usize, rng: &mut Rng) {
+        self.ingredients.extend(FEATURES.iter().filter(|row| rng.u8(..100) < row.2).map(|it| it.0));
+        let themes = THEMES.iter().filter(|theme| FEATURES.iter().all(|row| row.0 != theme.name));
+        // The types of Redis itself are drawn twice as often.
+        let themes =
+            themes.flat_map(|theme| vec![theme.name; if theme.is_module() { 1 } else { 2 }]);
+        self.add_some(themes.collect(), 1..=most + 1, rng);
+        self.add_some(directives::drawable().collect(), 0..=30, rng);
+        self.ingredients.extend(directives::FREQUENT.split(' ').filter(|_| rng.u8(..3) == 0));
+        let counts = [0..=most, 1..=most, 0..=most / 2, 0..=most / 4];
+        for (events, count) in
+            [FAULTS, OPERATORS, FOLDER_EVENTS, ACCESS_EVENTS].into_iter().zip(counts)
+        {
+            let events = events.iter().filter(|event| event.shapes & self.shape() != 0);
+            self.add_some(events.map(|event| event.name).collect(), count, rng);
+        }
+    }
+
+    /// Whether the keys of cells may have expiry times. They could be evicted, or expire by a clock
+    /// that the model lacks.
+    pub(crate) fn allows_expiry(&self) -> bool {
+        !self.has_any("eviction clock-skew")
     }
 
     /// Exactly these ingredients.
@@ -288,7 +343,7 @@ impl Recipe {
         names.split_ascii_whitespace().any(|name| self.has(name))
     }
 
-    pub(crate) fn shape(&self) -> Shapes {
+    pub(crate) fn shape(&self) -> ShapeSet {
         SHAPES.iter().find(|(name, _)| self.has(name)).map_or(SINGLE, |row| row.1)
     }
 
@@ -307,7 +362,7 @@ impl Recipe {
     }
 }
 
-impl fmt::Display for Recipe {
+impl fmt::Display for WorldRecipe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = Vec::from_iter(self.ingredients.iter().copied()).join(" ");
         write!(f, "EAGLE_SEED={} EAGLE_SWARM_ONLY='{names}'", self.seed)
@@ -320,6 +375,8 @@ fn each_rule_names_ingredients() {
     let all = all_ingredients();
     assert!(FEATURES.iter().all(|row| directives::drawable().all(|name| name != row.0)));
     let rows = KNOWN_FAULTS.iter().chain(CONFLICTS).map(|row| row.0).chain(COMPANIONS);
+    let rows = rows.chain(SUBJECTS.iter().flat_map(|it| [it.required, it.frequent]));
+    assert!(SUBJECTS.iter().all(|subject| !all.contains(subject.name)));
     let names = rows.flat_map(|names| names.split(' '));
     assert_eq!(Vec::from_iter(names.filter(|name| !all.contains(name))), [""; 0]);
 }

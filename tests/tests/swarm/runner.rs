@@ -1,7 +1,5 @@
 //! Runs worlds in parallel, saves and shrinks their failures, and reports what they have reached.
 
-#![expect(clippy::print_stdout, reason = "a long run reports as it goes")]
-
 use std::{
     env, fs,
     panic::{self, AssertUnwindSafe},
@@ -17,10 +15,11 @@ use eagle_tests::{
 };
 
 use crate::{
-    Checked, commands,
+    RuleResult, commands,
     deployment::KnownNames,
-    recipe::Recipe,
-    replies, statistics,
+    oracle::replies,
+    recipe::WorldRecipe,
+    statistics,
     world::{self, PORTS},
 };
 
@@ -31,7 +30,7 @@ fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
     Some(env::var(name).ok()?.parse().unwrap_or_else(|_| panic!("{name} is invalid")))
 }
 
-struct Runner {
+struct WorldRunner {
     vocabulary: KnownNames,
     /// The first port of each world that runs at a time.
     ports: Vec<u16>,
@@ -39,7 +38,7 @@ struct Runner {
     scratch: PathBuf,
 }
 
-impl Runner {
+impl WorldRunner {
     fn new(parallel: usize) -> Self {
         let server = ServerProcess::eagledb(&["--pool", "none"]);
         let mut client = RawClient::connect(server.address());
@@ -63,14 +62,12 @@ impl Runner {
     }
 
     /// Runs a world. After a failure, its files are in a folder that the error names.
-    fn run_one(&self, recipe: &Recipe, port: u16) -> Checked {
+    fn run_one(&self, recipe: &WorldRecipe, port: u16) -> RuleResult {
         let top =
             tempfile::Builder::new().prefix("swarm-").tempdir_in(&self.scratch).expect("a folder");
         let run = AssertUnwindSafe(|| world::run(recipe, &self.vocabulary, top.path(), port));
-
         let result = panic::catch_unwind(run).unwrap_or(Err("the test has panicked".into()));
         statistics::count("worlds");
-
         let Err(failure) = result else { return Ok(()) };
         let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("swarm/{}", recipe.seed));
         let _ = fs::remove_dir_all(&kept);
@@ -90,7 +87,10 @@ impl Runner {
     }
 
     /// Runs worlds until `next` gives none. It gets the number of failures so far.
-    fn run(&self, next: impl FnMut(usize) -> Option<Recipe> + Send) -> Vec<(Recipe, String)> {
+    fn run(
+        &self,
+        next: impl FnMut(usize) -> Option<WorldRecipe> + Send,
+    ) -> Vec<(WorldRecipe, String)> {
         let state = Mutex::new((next, Vec::new()));
         let lock = || state.lock().expect("no worker has panicked");
         let take = || {
@@ -112,7 +112,7 @@ impl Runner {
     }
 
     /// Drops ingredients, first many at a time, as long as the same rule is still broken.
-    fn shrink(&self, (mut recipe, mut report): (Recipe, String)) -> String {
+    fn shrink(&self, (mut recipe, mut report): (WorldRecipe, String)) -> String {
         let rule = |report: &str| report.split([':', '\n']).next().unwrap_or_default().to_owned();
         let mut count = recipe.ingredients.len();
         while count > 1 {
@@ -133,15 +133,15 @@ impl Runner {
     }
 }
 
-fn recipe(seed: u64) -> Recipe {
+fn recipe(seed: u64) -> WorldRecipe {
     let changes = env::var("EAGLE_SWARM_WITH").unwrap_or_default();
     // Not each run has these programs.
     let programs = [("EAGLE_REDIS8_BIN", " -redis"), ("EAGLE_PREVIOUS_BIN", " -previous-release")];
     let missing = programs.into_iter().filter(|(name, _)| env::var_os(name).is_none());
     let changes = changes + &String::from_iter(missing.map(|row| row.1));
     match env::var("EAGLE_SWARM_ONLY") {
-        Ok(names) => Recipe::of(seed, &names),
-        Err(_) => Recipe::draw(seed, &changes, env::var_os("EAGLE_SWARM_KNOWN").is_some()),
+        Ok(names) => WorldRecipe::of(seed, &names),
+        Err(_) => WorldRecipe::draw(seed, &changes, env::var_os("EAGLE_SWARM_KNOWN").is_some()),
     }
 }
 
@@ -172,7 +172,7 @@ fn report_coverage() -> Vec<String> {
 fn fixed_worlds_keep_all_promises() {
     // The same seeds on each machine. Their timing differs from run to run.
     let (runner, mut seeds) =
-        (Runner::new(4), Vec::from_iter(eagle_tests::seeds(0..60)).into_iter());
+        (WorldRunner::new(4), Vec::from_iter(eagle_tests::seeds(0..60)).into_iter());
     let failures = runner.run(|_| seeds.next().map(recipe));
     assert!(failures.is_empty(), "{} worlds have failed", failures.len());
 }
@@ -181,7 +181,7 @@ fn fixed_worlds_keep_all_promises() {
 #[ignore = "long: runs for the seconds in EAGLE_SWARM_SECONDS"]
 fn fresh_worlds_keep_all_promises() {
     // With `EAGLE_SEED`, it repeats that world. Only a run of half an hour must reach everything.
-    let runner = Runner::new(3 * thread::available_parallelism().map_or(1, usize::from));
+    let runner = WorldRunner::new(3 * thread::available_parallelism().map_or(1, usize::from));
     let time = Duration::from_secs(variable("EAGLE_SWARM_SECONDS").unwrap_or(120));
     let (deadline, fixed) = (Instant::now() + time, variable("EAGLE_SEED"));
     let mut seeds = u64::from(fastrand::u32(..)) * 1000..;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use eagle_resp::RespValue;
 
-use crate::operation::Command;
+use crate::operation::CellCommand;
 
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
@@ -23,7 +23,7 @@ pub(crate) fn count(name: &str) {
 
 /// Counts a request unless its reply is an error.
 pub(crate) fn count_success(args: &[Vec<u8>], reply: &RespValue) {
-    let command = Command::find(args.iter().take(2).cloned().collect());
+    let command = CellCommand::find(args.iter().take(2).cloned().collect());
     if let Some(command) = command.filter(|_| !matches!(reply, RespValue::Error(_))) {
         count(&format!("{COMMAND}{}", command.spec.name));
     }

@@ -18,14 +18,14 @@ use eagle_node::table;
 use eagle_shard::spec::{CommandGroup, DataType, TypeSamples};
 
 /// Values for the arguments with these names in a command's syntax.
-pub(crate) type Samples = &'static [(&'static str, &'static [&'static str])];
+pub(crate) type ArgumentSamples = &'static [(&'static str, &'static [&'static str])];
 
 #[derive(Clone, Copy)]
-pub(crate) struct Theme {
+pub(crate) struct DataTheme {
     pub name: &'static str,
     /// The commands of this group are drawn from their syntax.
     pub group: Option<CommandGroup>,
-    pub samples: Samples,
+    pub samples: ArgumentSamples,
     /// Further commands.
     pub templates: &'static [&'static str],
     /// Creates a key with so many elements.
@@ -49,7 +49,7 @@ pub(crate) enum ThemeMixing {
     Extra,
 }
 
-pub(crate) const BLANK: Theme = Theme {
+pub(crate) const BLANK: DataTheme = DataTheme {
     name: "",
     group: None,
     samples: &[],
@@ -87,8 +87,8 @@ fn create_stream(key: &str, len: usize) -> Vec<String> {
 const DIGESTS: &[&str] = &["0123456789abcdef"];
 const ENTRY_IDS: &[&str] = &["0", "1-0", "2-0", "3-0", "4-0", "6-0", "130-0"];
 
-const CORE: &[Theme] = &[
-    Theme {
+const CORE: &[DataTheme] = &[
+    DataTheme {
         name: "strings",
         group: Some(CommandGroup::String),
         // Redis 8.8 replies twice to an invalid digest in a transaction.
@@ -102,7 +102,7 @@ const CORE: &[Theme] = &[
         key_reads: &["GET k"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "bitmaps",
         group: Some(CommandGroup::Bitmap),
         samples: &[
@@ -115,7 +115,7 @@ const CORE: &[Theme] = &[
         key_reads: &["GET k"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "hyperloglogs",
         group: Some(CommandGroup::HyperLogLog),
         samples: &[("element", &["$m", "$u"])],
@@ -125,7 +125,7 @@ const CORE: &[Theme] = &[
         mixing: ThemeMixing::Alone,
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "hashes",
         group: Some(CommandGroup::Hash),
         samples: &[("field", &["$m"])],
@@ -133,7 +133,7 @@ const CORE: &[Theme] = &[
         key_reads: &["HGETALL k", "HPEXPIRETIME k FIELDS 6 m0 m1 m2 m3 m4 m5"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "lists",
         group: Some(CommandGroup::List),
         // Clients block only on empty keys, and random commands rarely remove one.
@@ -148,7 +148,7 @@ const CORE: &[Theme] = &[
         key_reads: &["LRANGE k 0 -1"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "sets",
         group: Some(CommandGroup::Set),
         create: Some(|key, len| {
@@ -157,7 +157,7 @@ const CORE: &[Theme] = &[
         key_reads: &["SMEMBERS k"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "sorted-sets",
         group: Some(CommandGroup::SortedSet),
         samples: &[
@@ -171,7 +171,7 @@ const CORE: &[Theme] = &[
         key_reads: &["ZRANGE k 0 -1 WITHSCORES"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "equal-scores",
         templates: &[
             "ZADD $k 0 $m 0 $m",
@@ -186,7 +186,7 @@ const CORE: &[Theme] = &[
         mixing: ThemeMixing::Alone,
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "places",
         group: Some(CommandGroup::Geo),
         samples: &[
@@ -201,7 +201,7 @@ const CORE: &[Theme] = &[
         mixing: ThemeMixing::Alone,
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "streams",
         group: Some(CommandGroup::Stream),
         samples: &[
@@ -226,7 +226,7 @@ const CORE: &[Theme] = &[
         key_reads: &["XINFO STREAM k FULL COUNT 0"],
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "indexes",
         templates: &[
             "HSET $k t $m|$m,$m n $n w $m",
@@ -263,10 +263,11 @@ const CORE: &[Theme] = &[
         mixing: ThemeMixing::Alone,
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "users",
         templates: &[
             "ACL SETUSER $c on|off +get|-get ~$m|resetkeys >$m|resetpass",
+            "ACL SETUSER $c resetkeys %R~*|%W~$m|~'$m %W~*|&$m|(~$m)|clearselectors ~$m|+@read",
             "ACL DELUSER $c",
         ],
         cell_reads: &["ACL GETUSER $c"],
@@ -274,7 +275,7 @@ const CORE: &[Theme] = &[
         mixing: ThemeMixing::Alone,
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "functions",
         templates: &["FUNCTION LOAD REPLACE $f", "FUNCTION LOAD REPLACE $f", "FUNCTION DELETE $c"],
         create: Some(|_, _| vec!["FUNCTION LOAD REPLACE $f".into()]),
@@ -283,7 +284,7 @@ const CORE: &[Theme] = &[
         mixing: ThemeMixing::Extra,
         ..BLANK
     },
-    Theme {
+    DataTheme {
         name: "subscribers",
         templates: &["PUBLISH $p $u"],
         mixing: ThemeMixing::Extra,
@@ -292,19 +293,26 @@ const CORE: &[Theme] = &[
 ];
 
 /// All themes.
-pub(crate) static THEMES: LazyLock<Vec<Theme>> = LazyLock::new(|| {
+pub(crate) static THEMES: LazyLock<Vec<DataTheme>> = LazyLock::new(|| {
     let mut themes = CORE.to_vec();
     for data_type in table::all_rows().filter_map(|row| DataType::of_group(row.spec.group)) {
         let (name, group) = (data_type.acl_category, Some(data_type.group));
         let TypeSamples { create, reads: key_reads, arguments: samples, .. } = data_type.samples;
         if themes.iter().all(|theme| theme.name != name) {
-            themes.push(Theme { name, group, samples, create: Some(create), key_reads, ..BLANK });
+            themes.push(DataTheme {
+                name,
+                group,
+                samples,
+                create: Some(create),
+                key_reads,
+                ..BLANK
+            });
         }
     }
     themes
 });
 
-impl Theme {
+impl DataTheme {
     /// Whether only Redis' modules have its commands.
     pub(crate) fn is_module(&self) -> bool {
         self.group.is_some_and(CommandGroup::is_module) || self.name == "indexes"

@@ -3,25 +3,32 @@
 
 use std::{
     collections::BTreeSet,
-    sync::mpsc::{Receiver, RecvTimeoutError},
-    time::Duration,
+    sync::{
+        Arc,
+        mpsc::{Receiver, RecvTimeoutError},
+    },
+    time::{Duration, Instant},
 };
 
+use eagle_pmem::test_hooks::{MarkAction, MarkFile};
 use eagle_resp::RespValue;
 use eagle_tests::cluster::text;
 use fastrand::Rng;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::{
-    Checked,
-    cell::{Cell, TAGS},
-    client::{Client, Departure},
+    RuleResult,
+    cell::{KeyCell, TAGS},
+    client::{AppClient, ClientDeparture},
     commands::CommandMix,
-    connection::{Connection, wait_for},
-    history::OperationRecord,
-    operation::{Operation, RequestForm, now},
-    recipe::Recipe,
-    replies::{self, Permit},
+    connection::{NodeConnection, wait_for},
+    events::faults::MARK_DELAY,
+    operation::{CellOperation, RequestForm, now},
+    oracle::{
+        history::OperationRecord,
+        replies::{self, PermittedFailure},
+    },
+    recipe::WorldRecipe,
     statistics,
 };
 
@@ -32,8 +39,37 @@ const REROUTE_AFTER_US: u64 = 400_000;
 /// The bursts of a round that follow each other without a pause.
 const BURSTS_MIN: u64 = 6;
 
-pub(crate) struct Workload<'a> {
-    recipe: &'a Recipe,
+/// What makes the clients send their next operations early.
+pub(crate) struct BurstSignals {
+    /// From the events. It is closed when they have ended.
+    pub requests: Receiver<()>,
+    /// The marks at which a node will sleep. It is in a rare state then.
+    pub delays: Vec<(Arc<MarkFile>, usize)>,
+}
+
+impl BurstSignals {
+    /// Waits for a signal, or for so many milliseconds. Returns false once the events have ended.
+    fn wait(&mut self, time_ms: u64) -> bool {
+        let deadline = Instant::now() + Duration::from_millis(time_ms);
+        loop {
+            let (left, count) =
+                (deadline.saturating_duration_since(Instant::now()), self.delays.len());
+            let request =
+                self.requests.recv_timeout(if count > 0 { left.min(MARK_DELAY / 4) } else { left });
+            self.requests.try_iter().for_each(drop);
+            self.delays.retain(|(marks, mark)| marks.action(*mark) != MarkAction::None);
+            if request != Err(RecvTimeoutError::Timeout)
+                || left.is_zero()
+                || self.delays.len() < count
+            {
+                return request != Err(RecvTimeoutError::Disconnected);
+            }
+        }
+    }
+}
+
+pub(crate) struct ClientWorkload<'a> {
+    recipe: &'a WorldRecipe,
     mix: CommandMix,
     rng: Rng,
     /// The client port of each node, and the port that the application uses.
@@ -41,19 +77,19 @@ pub(crate) struct Workload<'a> {
     /// The node that is believed to serve each of [`TAGS`]. Outside a cluster only the first
     /// counts.
     routes: [usize; TAGS.len()],
-    clients: Vec<Client>,
+    clients: Vec<AppClient>,
     clients_per_node: usize,
     /// Operations that are to be repeated on another node, after `ASKING`.
-    asked: Vec<(usize, Operation)>,
-    pub cells: Vec<Cell>,
-    pub permits: BTreeSet<Permit>,
+    asked: Vec<(usize, CellOperation)>,
+    pub cells: Vec<KeyCell>,
+    pub permits: BTreeSet<PermittedFailure>,
     pub records: Vec<OperationRecord>,
     last_number: u32,
     buffer: Vec<u8>,
 }
 
-impl<'a> Workload<'a> {
-    pub(crate) fn new(recipe: &'a Recipe, mix: CommandMix, ports: Vec<(u16, u16)>) -> Self {
+impl<'a> ClientWorkload<'a> {
+    pub(crate) fn new(recipe: &'a WorldRecipe, mix: CommandMix, ports: Vec<(u16, u16)>) -> Self {
         let mut rng = recipe.rng("workload");
         Self {
             recipe,
@@ -78,10 +114,10 @@ impl<'a> Workload<'a> {
     }
 
     /// Replaces the cells that are no longer in use.
-    pub(crate) fn add_cells(&mut self, round: usize) -> Checked {
+    pub(crate) fn add_cells(&mut self, round: usize) -> RuleResult {
         let count = if self.recipe.has("light-load") { 1 } else { self.rng.usize(1..=3) };
         for _ in self.live_cells(round).len()..count {
-            let cell = Cell::draw(self.cells.len(), round, self.recipe, &mut self.rng);
+            let cell = KeyCell::draw(self.cells.len(), round, self.recipe, &mut self.rng);
             let creation = cell.creation(self.recipe, &mut self.rng);
             self.cells.push(cell);
             creation.into_iter().try_for_each(|operation| self.run_alone(&operation).map(drop))?;
@@ -89,8 +125,13 @@ impl<'a> Workload<'a> {
         Ok(())
     }
 
-    /// Sends bursts until `bursts` is closed. They become rarer, unless that channel asks for one.
-    pub(crate) fn run(&mut self, round: usize, wall_ms: u64, bursts: &Receiver<()>) -> Checked {
+    /// Sends bursts until the events have ended. They become rarer, unless a signal asks for one.
+    pub(crate) fn run(
+        &mut self,
+        round: usize,
+        wall_ms: u64,
+        signals: &mut BurstSignals,
+    ) -> RuleResult {
         let (live, mut served) = (self.live_cells(round), 0_u64);
         let bursts_min = if self.recipe.has("light-load") { 1 } else { BURSTS_MIN };
         for count in 0.. {
@@ -117,9 +158,7 @@ impl<'a> Workload<'a> {
             } else {
                 (10 + count) * if bursts_min == 1 { 2 } else { 1 }
             };
-            let request = bursts.recv_timeout(Duration::from_millis(pause_ms));
-            bursts.try_iter().for_each(drop);
-            if request == Err(RecvTimeoutError::Disconnected) && count >= bursts_min {
+            if !signals.wait(pause_ms) && count >= bursts_min {
                 break;
             }
         }
@@ -138,15 +177,24 @@ impl<'a> Workload<'a> {
         for nth in 0..self.clients_per_node {
             let first = focus.unwrap_or(live[self.rng.usize(..live.len())]);
             let is_long = self.recipe.has("long-pipelines") && nth == 0 && self.rng.u8(..3) == 0;
-            let count = if is_long { 12 } else { self.rng.usize(1..=4) };
-            let mut operations: Vec<Operation> = Vec::new();
+            // Raft takes its time for each change of a definition, so many would overlap.
+            let is_slow = self.cells[first].has("users")
+                || self.cells[first].has("indexes") && self.recipe.is_cluster();
+            let count = if is_slow {
+                2
+            } else if is_long {
+                12
+            } else {
+                self.rng.usize(1..=4)
+            };
+            let mut operations: Vec<CellOperation> = Vec::new();
             for _ in 0..count {
                 let is_fixed = focus.is_some() || is_long || self.recipe.is_cluster();
                 let cell =
                     &self.cells[if is_fixed { first } else { live[self.rng.usize(..live.len())] }];
                 let mut operation = self.mix.operation(cell, wall_ms, &mut self.rng);
                 // A long pipeline repeats one command, as a bulk load does.
-                let name = |operation: &Operation| {
+                let name = |operation: &CellOperation| {
                     (operation.form.clone(), operation.commands[0].spec.name)
                 };
                 for _ in 0..if is_long { 50 } else { 0 } {
@@ -159,10 +207,10 @@ impl<'a> Workload<'a> {
             }
             let node = self.routes[self.route(Some(first))];
             let departures = [
-                Departure::Close,
-                Departure::HalfClose,
-                Departure::Reset,
-                Departure::StopReading(now() + 2 * BURST_US),
+                ClientDeparture::Close,
+                ClientDeparture::HalfClose,
+                ClientDeparture::Reset,
+                ClientDeparture::StopReading(now() + 2 * BURST_US),
             ];
             let departure = self
                 .rng
@@ -178,11 +226,11 @@ impl<'a> Workload<'a> {
     fn send(
         &mut self,
         node: usize,
-        operations: Vec<Operation>,
+        operations: Vec<CellOperation>,
         is_asking: bool,
-    ) -> Option<&mut Client> {
-        let is_usable = |client: &Client| {
-            let stays = matches!(client.departure, None | Some(Departure::StopReading(_)));
+    ) -> Option<&mut AppClient> {
+        let is_usable = |client: &AppClient| {
+            let stays = matches!(client.departure, None | Some(ClientDeparture::StopReading(_)));
             client.node == node && client.is_idle() && stays
         };
         if !self.clients.iter().any(is_usable) {
@@ -196,7 +244,7 @@ impl<'a> Workload<'a> {
             }));
             self.last_number += 1;
             let connect =
-                || Client::connect(self.last_number, node, self.ports[node].1, self.recipe);
+                || AppClient::connect(self.last_number, node, self.ports[node].1, self.recipe);
             let Some(client) = (waits.len() <= self.clients_per_node).then(connect).flatten()
             else {
                 if waits.is_empty() || waits.contains(&true) {
@@ -224,10 +272,11 @@ impl<'a> Workload<'a> {
     }
 
     /// Drives the clients until all are idle, or for so many microseconds.
-    fn receive(&mut self, time_us: u64) -> Checked {
+    fn receive(&mut self, time_us: u64) -> RuleResult {
         let deadline = now() + time_us;
         loop {
-            for mut client in std::mem::take(&mut self.clients) {
+            for _ in 0..self.clients.len() {
+                let mut client = self.clients.remove(0);
                 let mut ended = Vec::new();
                 client.step(&mut ended, &mut self.buffer);
                 for record in ended {
@@ -235,7 +284,7 @@ impl<'a> Workload<'a> {
                 }
                 if client.is_closed { self.close(client)? } else { self.clients.push(client) }
             }
-            if self.clients.iter().all(Client::is_idle) || now() > deadline {
+            if self.clients.iter().all(AppClient::is_idle) || now() > deadline {
                 return Ok(());
             }
             let reading = self.clients.iter().filter(|client| client.is_reading());
@@ -264,19 +313,23 @@ impl<'a> Workload<'a> {
             }
             _ => {}
         }
-        let serves = refusal.and_then(replies::refusal) != Some(Permit::Outage);
+        let serves = refusal.and_then(replies::refusal) != Some(PermittedFailure::Outage);
         // No redirection leads a command without keys to a primary.
         if self.recipe.is_cluster() && line.starts_with("READONLY") {
             self.avoid(node);
             return true;
         }
         let has_failed = matches!(replies::parts(result), [RespValue::Error(_)]);
-        if has_failed && self.is_proposal(operation) && self.permits.contains(&Permit::Outage) {
+        if has_failed
+            && self.is_proposal(operation)
+            && self.permits.contains(&PermittedFailure::Outage)
+        {
             record = OperationRecord {
                 result: None,
                 is_optional: true,
                 connection: None,
                 ended: u64::MAX,
+                abandoned: now(),
                 ..record
             };
         }
@@ -284,49 +337,56 @@ impl<'a> Workload<'a> {
         if !serves {
             self.avoid(node);
         }
-        serves || !self.permits.contains(&Permit::Outage)
+        serves || !self.permits.contains(&PermittedFailure::Outage)
     }
 
     /// Whether Raft commits it, which may happen after its client has got an error or has left.
-    fn is_proposal(&self, operation: &Operation) -> bool {
+    fn is_proposal(&self, operation: &CellOperation) -> bool {
         let command = &operation.commands[0];
         let is_definition = self.recipe.is_cluster() && command.spec.keys.is_empty();
         !operation.is_read && (is_definition || command.has_word("ACL"))
     }
 
     /// Records the operations that got no reply. Each has run wholly or not at all.
-    fn close(&mut self, client: Client) -> Checked {
-        let has_left = !matches!(client.departure, None | Some(Departure::StopReading(_)));
+    fn close(&mut self, client: AppClient) -> RuleResult {
+        let has_left = !matches!(client.departure, None | Some(ClientDeparture::StopReading(_)));
         let may = |permit| self.permits.contains(&permit);
         // A client closes by itself on a replica.
         let was_dropped = client.id.is_some() || !client.has_greeting();
-        if was_dropped && !has_left && !may(Permit::Outage) && !may(Permit::Disconnect) {
-            return Err(format!("a connection has ended without a cause\n#{}", client.number));
+        if was_dropped
+            && !has_left
+            && !may(PermittedFailure::Outage)
+            && !may(PermittedFailure::Disconnect)
+        {
+            let failure = format!("a connection has ended without a cause\n#{}", client.number);
+            self.clients.push(client);
+            return Err(failure);
         }
         // Requests that are on their way can still run, until the server has dropped the client.
-        let mut is_late = may(Permit::Disconnect) || self.recipe.has("primary-port");
+        let mut is_late = may(PermittedFailure::Disconnect) || self.recipe.has("primary-port");
         if let Some(id) = client.id.filter(|_| has_left && !is_late) {
-            let connection = Connection::open(self.ports[client.node].0, 2);
+            let connection = NodeConnection::open(self.ports[client.node].0, 2);
             let reply =
                 connection.and_then(|mut it| it.call(&format!("CLIENT KILL ID {id} USER app")));
             is_late = !matches!(reply, Some(RespValue::Integer(_)));
         }
         // A request may have been refused although a later one has run.
         let refusals = [
-            Permit::Redirect,
-            Permit::NoMemory,
-            Permit::DiskError,
-            Permit::Busy,
-            Permit::NoRights,
-            Permit::StaleRead,
+            PermittedFailure::Redirect,
+            PermittedFailure::NoMemory,
+            PermittedFailure::DiskError,
+            PermittedFailure::Busy,
+            PermittedFailure::NoRights,
+            PermittedFailure::StaleRead,
         ];
         let ends_prefix = client.was_served && !refusals.into_iter().any(may);
         if client.id.is_none() {
             self.avoid(client.node);
         }
+        // No byte of a reply may leave before its writes are durable.
+        let mut has_run = ends_prefix && client.has_partial_reply();
         for record in client.into_unanswered() {
             statistics::count("unanswered operations");
-
             let is_proposal = self.is_proposal(&record.operation);
             let ended = if is_late || is_proposal { u64::MAX } else { now() };
             let connection = record.connection.filter(|_| !is_proposal);
@@ -335,9 +395,10 @@ impl<'a> Workload<'a> {
 
             self.records.push(OperationRecord {
                 ended,
+                abandoned: now(),
                 connection,
                 ends_prefix,
-                is_optional: true,
+                is_optional: !std::mem::take(&mut has_run),
                 ..record
             });
         }
@@ -345,7 +406,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Waits for all replies. Afterwards no request of the round can take effect any more.
-    pub(crate) fn finish(&mut self) -> Checked {
+    pub(crate) fn finish(&mut self) -> RuleResult {
         wait_for(|| {
             self.receive(BURST_US)?;
             let mut waiting = None;
@@ -356,7 +417,7 @@ impl<'a> Workload<'a> {
                 let (sent, Some(id)) = (now(), id.filter(|_| record.operation.may_block())) else {
                     continue;
                 };
-                let reply = Connection::open(port, 2)
+                let reply = NodeConnection::open(port, 2)
                     .and_then(|mut it| it.call(&format!("CLIENT UNBLOCK {id}")));
                 // It may have reached any operation that this client has sent.
                 client.is_unblocked = true;
@@ -371,31 +432,33 @@ impl<'a> Workload<'a> {
             Ok(waiting.map_or(Ok(()), Err))
         })?;
         self.asked.clear();
-        if self.permits.contains(&Permit::StaleRead) {
+        if self.permits.contains(&PermittedFailure::StaleRead) {
             self.records.retain(|record| !record.operation.is_read);
         }
         if self.records.iter().any(|record| record.ended == u64::MAX) {
             self.clients.clear();
             for (port, _) in &self.ports {
-                Connection::open(*port, 2).and_then(|mut it| it.call("CLIENT KILL USER app"));
+                NodeConnection::open(*port, 2).and_then(|mut it| it.call("CLIENT KILL USER app"));
             }
             let ended = now();
             self.records.iter_mut().for_each(|record| record.ended = record.ended.min(ended));
         }
         // An idle client may not have noticed yet that its node has ended, or has lost its role.
-        if self.permits.contains(&Permit::Outage) || self.permits.contains(&Permit::Disconnect) {
+        if self.permits.contains(&PermittedFailure::Outage)
+            || self.permits.contains(&PermittedFailure::Disconnect)
+        {
             self.clients.clear();
         }
         Ok(())
     }
 
-    /// Closes all connections.
+    /// Closes all connections. After a failure, the history then shows what they have sent.
     pub(crate) fn disconnect(&mut self) {
-        self.clients.clear();
+        self.records.extend(self.clients.drain(..).flat_map(AppClient::into_unanswered));
     }
 
     /// Repeats an operation until it is served, while no other runs.
-    pub(crate) fn run_alone(&mut self, operation: &Operation) -> Checked<OperationRecord> {
+    pub(crate) fn run_alone(&mut self, operation: &CellOperation) -> RuleResult<OperationRecord> {
         wait_for(|| {
             let before = self.records.len();
             self.send(self.routes[self.route(operation.cell)], vec![operation.clone()], false);
@@ -404,7 +467,7 @@ impl<'a> Workload<'a> {
                 Ok(self
                     .clients
                     .iter()
-                    .all(Client::is_idle)
+                    .all(AppClient::is_idle)
                     .then_some(())
                     .ok_or(format!("no reply: {operation}")))
             })?;

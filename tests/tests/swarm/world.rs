@@ -1,48 +1,59 @@
 //! Runs one world: rounds of faults under load, an audit after each, and then the oracle.
 
-use std::{collections::BTreeSet, fs, path::Path, sync::mpsc, thread, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, sync::mpsc, thread};
 
 use crate::{
-    Checked,
+    RuleResult,
     commands::CommandMix,
-    connection::Connection,
-    copies::{self, RoundAudits},
-    deployment::{Deployment, KnownNames, NODES_MAX},
+    connection::NodeConnection,
+    deployment::{KnownNames, NODES_MAX, SKEW_MS_MAX, WorldServers},
     directives,
-    faults::{EventOverlap, KILL_ALL, RoundEvent},
-    folders,
-    history::{Messages, Round},
-    model::Model,
-    node::{Node, PORTS_PER_NODE},
-    recipe::{REPLICAS, Recipe, SINGLE, all_events},
-    replies::Permit,
-    search, statistics,
-    subscribers::{Subscriber, TrackingClient},
-    workload::Workload,
+    events::{
+        faults::{self, EventOverlap, KILL_ALL, RoundEvent},
+        folders,
+    },
+    node::{NodeProcess, PORTS_PER_NODE},
+    oracle::{
+        backups,
+        copies::{self, RoundAudits},
+        history::{ChannelMessages, OperationRecord, RoundHistory},
+        model::ModelServer,
+        replies::PermittedFailure,
+        search,
+        subscribers::{ChannelSubscriber, TrackingClient},
+    },
+    recipe::{REPLICAS, SINGLE, WorldRecipe, all_events},
+    statistics,
+    workload::{BurstSignals, ClientWorkload},
 };
 
 /// The ports of a world's nodes, its model, and a server for copies.
 pub(crate) const PORTS: u16 = (NODES_MAX + 2) * PORTS_PER_NODE;
-const ROUNDS: usize = 8;
+pub(crate) const SPARE_PORT_OFFSET: u16 = (NODES_MAX + 1) * PORTS_PER_NODE;
+const ROUNDS: usize = 6;
 /// What all nodes get at the start of each round, in the worlds with these ingredients.
 const MODES: [(&str, &str); 2] =
     [("cold", "DEBUG COLD ALL"), ("lazy-expiry", "DEBUG SET-ACTIVE-EXPIRE 0")];
 
-struct World<'a> {
-    recipe: &'a Recipe,
-    deployment: Deployment<'a>,
-    workload: Workload<'a>,
+struct RunningWorld<'a> {
+    recipe: &'a WorldRecipe,
+    deployment: WorldServers<'a>,
+    workload: ClientWorkload<'a>,
     events: Vec<&'static RoundEvent>,
     /// What is permitted in all further rounds.
-    permits: BTreeSet<Permit>,
-    spare: Node,
-    rounds: Vec<Round>,
+    permits: BTreeSet<PermittedFailure>,
+    spare: NodeProcess,
+    rounds: Vec<RoundHistory>,
     audits: Vec<RoundAudits>,
 }
 
 /// Runs a world in the folder `top`, where it leaves its history and logs.
-pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u16) -> Checked {
-    let extra_node = |name, nth| Node::new(top, name, port + (NODES_MAX + nth) * PORTS_PER_NODE);
+pub(crate) fn run(
+    recipe: &WorldRecipe,
+    vocabulary: &KnownNames,
+    top: &Path,
+    port: u16,
+) -> RuleResult {
     let mut known = vocabulary.directives.clone();
     if recipe.has("redis") {
         known.retain(|name| {
@@ -50,10 +61,11 @@ pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u1
         });
     }
     let shared_config = directives::draw_for_world(recipe, &known);
-    let mut model = Model::start(extra_node("model", 0), recipe, &shared_config)?;
+    let node = NodeProcess::new(top, "model", port + NODES_MAX * PORTS_PER_NODE);
+    let mut model = ModelServer::start(node, recipe, &shared_config)?;
     let commands = &model.commands() & &vocabulary.commands;
     let mix = CommandMix::new(recipe, &commands);
-    let deployment = Deployment::new(recipe, vocabulary, top, port, shared_config);
+    let deployment = WorldServers::new(recipe, vocabulary, top, port, shared_config);
     let ports = deployment.hosts.iter().map(|host| {
         (
             host.node.port,
@@ -61,27 +73,28 @@ pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u1
         )
     });
 
-    let mut world = World {
+    let mut world = RunningWorld {
         recipe,
-        workload: Workload::new(recipe, mix, ports.collect()),
+        workload: ClientWorkload::new(recipe, mix, ports.collect()),
         deployment,
         events: all_events()
             .filter(|it| recipe.has(it.name) && it.shapes & recipe.shape() != 0)
             .collect(),
         permits: BTreeSet::new(),
-        spare: extra_node("copy", 1),
+        spare: NodeProcess::new(top, "copy", port + SPARE_PORT_OFFSET),
         rounds: Vec::new(),
         audits: Vec::new(),
     };
-
     let result = world.run();
-
     if result.is_err() {
+        world.workload.disconnect();
         world.end_round();
     }
-    let World { deployment, workload, rounds, .. } = world;
+    let RunningWorld { deployment, workload, rounds, .. } = world;
     let may_diverge = rounds.iter().any(|round| {
-        [Permit::DiskError, Permit::NoMemory].iter().any(|it| round.permits.contains(it))
+        [PermittedFailure::DiskError, PermittedFailure::NoMemory]
+            .iter()
+            .any(|it| round.permits.contains(it))
     });
     // A full sync hides a divergence from the audits.
     let divergence = if may_diverge {
@@ -97,22 +110,23 @@ pub(crate) fn run(recipe: &Recipe, vocabulary: &KnownNames, top: &Path, port: u1
         workload.cells.iter().try_for_each(|cell| search::judge(&mut model, cell, complete));
     let result = verdict.and(result);
     if result.is_err() {
-        let history = String::from_iter(rounds.iter().map(Round::to_string));
+        let history = String::from_iter(rounds.iter().map(RoundHistory::to_string));
         fs::write(top.join("history.txt"), history).expect("a writable folder");
     }
     result
 }
 
-impl World<'_> {
-    fn run(&mut self) -> Checked {
+impl RunningWorld<'_> {
+    fn run(&mut self) -> RuleResult {
         let recipe = self.recipe;
         // On a busy machine, a short timeout can cause a failover at any time.
-        let has_outages = self.events.iter().any(|event| event.permits.contains(&Permit::Outage));
+        let has_outages =
+            self.events.iter().any(|event| event.permits.contains(&PermittedFailure::Outage));
         self.deployment.has_short_timeout =
             has_outages && recipe.shape() & (SINGLE | REPLICAS) == 0;
-        self.permits.extend(self.deployment.has_short_timeout.then_some(Permit::Outage));
-        self.permits.extend(recipe.is_cluster().then_some(Permit::Redirect));
-        self.permits.extend(recipe.has("busy-scripts").then_some(Permit::Busy));
+        self.permits.extend(self.deployment.has_short_timeout.then_some(PermittedFailure::Outage));
+        self.permits.extend(recipe.is_cluster().then_some(PermittedFailure::Redirect));
+        self.permits.extend(recipe.has("busy-scripts").then_some(PermittedFailure::Busy));
         self.deployment.form()?;
         let mut rng = recipe.rng("events");
         for _ in 0..if recipe.has("light-load") { 3 * ROUNDS / 2 } else { ROUNDS } {
@@ -128,20 +142,18 @@ impl World<'_> {
             self.run_round(&events, false)?;
             // No sum of these is an expiry time. Redis keeps a key in that millisecond too.
             let steps_ms = if recipe.has("expiry") { &[107, 607, 1507, 3007][..] } else { &[107] };
-            self.deployment
-                .clock
-                .advance(Duration::from_millis(steps_ms[rng.usize(..steps_ms.len())]));
+            self.deployment.advance_clocks(steps_ms[rng.usize(..steps_ms.len())]);
         }
         if recipe.has("backup") {
             // The backup must have this round, whatever has happened before.
-            copies::await_backup(&mut self.deployment)?;
-            self.deployment.clock.advance(Duration::from_millis(107));
+            backups::await_backup(&mut self.deployment)?;
+            self.deployment.advance_clocks(SKEW_MS_MAX + 7);
             self.run_round(&[], false)?;
-            self.deployment.clock.advance(Duration::from_millis(107));
+            self.deployment.advance_clocks(SKEW_MS_MAX + 7);
             let permits =
                 Vec::from_iter(self.rounds.iter().flat_map(|round| round.permits.clone()));
             self.deployment.round.permits = self.permits.clone();
-            copies::check_backup(&mut self.deployment, &mut self.spare, &self.audits, &permits)?;
+            backups::check_backup(&mut self.deployment, &mut self.spare, &self.audits, &permits)?;
             if recipe.has("restore-if-empty") {
                 self.workload.disconnect();
                 folders::restore_at_start(&mut self.deployment)?;
@@ -153,17 +165,21 @@ impl World<'_> {
         self.run_round(if can_crash { &[&KILL_ALL] } else { &[] }, true)
     }
 
-    fn run_round(&mut self, events: &[&RoundEvent], is_last: bool) -> Checked {
-        let (number, wall_ms) = (self.rounds.len(), self.deployment.clock.now_ms());
+    fn run_round(&mut self, events: &[&RoundEvent], is_last: bool) -> RuleResult {
+        let (number, wall_ms) = (self.rounds.len(), self.deployment.wall_ms);
         let mut permits = self.permits.clone();
         permits.extend(events.iter().flat_map(|event| event.permits));
-        if permits.contains(&Permit::DiskError) {
+        if permits.contains(&PermittedFailure::DiskError) {
             // The server may find the damage, or restart itself, at any later time.
-            self.permits.extend([Permit::Outage, Permit::Exit, Permit::DiskError]);
-            self.permits.extend(permits.get(&Permit::Damage));
+            self.permits.extend([
+                PermittedFailure::Outage,
+                PermittedFailure::Exit,
+                PermittedFailure::DiskError,
+            ]);
+            self.permits.extend(permits.get(&PermittedFailure::Damage));
         }
         self.workload.permits = permits.clone();
-        self.deployment.round = Round { wall_ms, permits, ..Round::default() };
+        self.deployment.round = RoundHistory { wall_ms, permits, ..RoundHistory::default() };
         for (_, line) in MODES.iter().filter(|(name, _)| self.recipe.has(name)) {
             self.deployment.hosts.iter().for_each(|host| drop(host.node.ask(line)));
         }
@@ -175,24 +191,15 @@ impl World<'_> {
         let cells = live.iter().map(|id| &self.workload.cells[*id]);
         let tracker =
             self.recipe.has("tracking").then(|| TrackingClient::connect(primary, mode, cells));
-        let (sender, bursts) = mpsc::channel();
-        let deployment = &mut self.deployment;
-        deployment.bursts = Some(sender);
-        thread::scope(|scope| {
-            let operator = scope.spawn(|| {
-                let result = events.iter().try_for_each(|event| {
-                    deployment.trace(format!("-- {}", event.name));
-                    statistics::count(&format!("event {}", event.name));
-                    (event.run)(deployment).and_then(|()| deployment.supervise())
-                });
-                let result = result.and_then(|()| deployment.heal());
-                deployment.bursts = None;
-                result
-            });
-            let result = self.workload.run(number, wall_ms, &bursts);
-            operator.join().expect("no operator panics").and(result)
-        })?;
+        self.run_events(events, &live)?;
         self.workload.finish()?;
+        if self.recipe.has("short-lives") {
+            let cells = self.workload.live_cells(number + 1).into_iter();
+            let rng = &mut self.deployment.rng;
+            let operations =
+                Vec::from_iter(cells.flat_map(|id| self.workload.cells[id].short_lives(rng)));
+            operations.iter().try_for_each(|it| self.workload.run_alone(it).map(drop))?;
+        }
         let affects_all =
             self.workload.records.iter().any(|record| record.operation.cell.is_none());
         let audited = if affects_all { self.workload.live_cells(0) } else { live.clone() };
@@ -205,33 +212,70 @@ impl World<'_> {
         Ok(())
     }
 
-    fn remove_expired(&mut self, cells: &[usize]) -> Checked {
+    /// Runs the clients beside the events, and until all nodes are ready again.
+    fn run_events(&mut self, events: &[&RoundEvent], live: &[usize]) -> RuleResult {
+        let (deployment, (sender, bursts)) = (&mut self.deployment, mpsc::channel());
+        let cell = &self.workload.cells[live[deployment.rng.usize(..live.len())]];
+        deployment.live_keys = cell.all_keys().into_iter().cloned().collect();
+        deployment.bursts = Some(sender);
+        // Only the first commands of a round find keys that have just expired.
+        let starts_late = self.recipe.has("short-lives");
+        deployment.skipped_bursts = if starts_late { deployment.rng.u8(..3) } else { 0 };
+        let mut signals =
+            BurstSignals { requests: bursts, delays: faults::delay_marks(deployment) };
+        let (number, wall_ms) = (self.rounds.len(), deployment.wall_ms);
+        thread::scope(|scope| {
+            let operator = scope.spawn(|| {
+                let result = events.iter().try_for_each(|event| {
+                    deployment.trace(format!("-- {}", event.name));
+                    statistics::count(&format!("event {}", event.name));
+                    (event.run)(deployment).and_then(|()| deployment.supervise())
+                });
+                let result = result.and_then(|()| deployment.heal());
+                deployment.bursts = None;
+                result
+            });
+            if starts_late {
+                let _ = signals.requests.recv();
+            }
+            let result = self.workload.run(number, wall_ms, &mut signals);
+            operator.join().expect("no operator panics").and(result)
+        })
+    }
+
+    fn remove_expired(&mut self, cells: &[usize]) -> RuleResult {
         let operations =
             Vec::from_iter(cells.iter().flat_map(|id| self.workload.cells[*id].expiry()));
         operations.iter().try_for_each(|it| self.workload.run_alone(it).map(drop))
     }
 
     /// Two subscribers, and the port of their node.
-    fn connect_listeners(&mut self) -> (Vec<Option<Subscriber>>, u16) {
+    fn connect_listeners(&mut self) -> (Vec<Option<ChannelSubscriber>>, u16) {
         let primary = self.deployment.primary();
         let port = self.deployment.node(primary).port;
         let is_possible = self.recipe.has("subscribers") && self.deployment.is_primary(primary);
-        (Vec::from_iter((0..2).filter(|_| is_possible).map(|_| Subscriber::connect(port))), port)
+        (
+            Vec::from_iter(
+                (0..2).filter(|_| is_possible).map(|_| ChannelSubscriber::connect(port)),
+            ),
+            port,
+        )
     }
 
     fn check_listeners(
         &mut self,
-        subscribers: Vec<Option<Subscriber>>,
+        subscribers: Vec<Option<ChannelSubscriber>>,
         tracker: Option<Option<TrackingClient>>,
         port: u16,
-    ) -> Checked {
+    ) -> RuleResult {
         let permits = &self.deployment.round.permits;
-        if permits.contains(&Permit::StaleRead) {
+        if permits.contains(&PermittedFailure::StaleRead) {
             return Ok(());
         }
         let mut is_connected =
             tracker.map_or(Ok(true), |it| it.map_or(Ok(false), TrackingClient::check))?;
-        let read = |it: Option<Subscriber>| it?.read_all(&mut Connection::open(port, 2)?);
+        let read =
+            |it: Option<ChannelSubscriber>| it?.read_all(&mut NodeConnection::open(port, 2)?);
         let heard: Option<Vec<_>> = subscribers.into_iter().map(read).collect();
         is_connected &= heard.is_some();
         if !is_connected && !self.deployment.round.may_disconnect() {
@@ -261,7 +305,7 @@ impl World<'_> {
                 show(&second)
             ));
         }
-        let mut messages = Messages::new();
+        let mut messages = ChannelMessages::new();
         first
             .into_iter()
             .for_each(|(channel, message)| messages.entry(channel).or_default().push(message));
@@ -270,13 +314,19 @@ impl World<'_> {
         Ok(())
     }
 
-    fn audit(&mut self, cells: Vec<usize>, wall_ms: u64) -> Checked {
+    fn audit(&mut self, cells: Vec<usize>, wall_ms: u64) -> RuleResult {
         let operations =
             Vec::from_iter(cells.into_iter().flat_map(|id| self.workload.cells[id].audit()));
         let records = operations.iter().map(|operation| self.workload.run_alone(operation));
-        let audits = RoundAudits { wall_ms, records: records.collect::<Checked<_>>()? };
+        let records: Vec<_> = records.collect::<RuleResult<_>>()?;
+        let is_final = |it: &&OperationRecord| {
+            let cell = &self.workload.cells[it.operation.cell.expect("an audit has a cell")];
+            cell.last_round == self.rounds.len()
+        };
+        let final_records = records.iter().filter(is_final).cloned().collect();
+        let audits = RoundAudits { wall_ms, records, final_records };
         copies::check_replicas(&mut self.deployment, &audits)?;
-        copies::check_documents(&mut self.deployment)?;
+        copies::check_keyspaces(&mut self.deployment)?;
         copies::check_folder(&mut self.deployment, &mut self.spare, &audits)?;
         let of_snapshot = copies::audit_snapshot(&mut self.deployment, &mut self.spare, &audits)?;
         self.workload.records.extend(of_snapshot);
@@ -286,6 +336,6 @@ impl World<'_> {
 
     fn end_round(&mut self) {
         let records = std::mem::take(&mut self.workload.records);
-        self.rounds.push(Round { records, ..std::mem::take(&mut self.deployment.round) });
+        self.rounds.push(RoundHistory { records, ..std::mem::take(&mut self.deployment.round) });
     }
 }

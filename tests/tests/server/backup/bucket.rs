@@ -103,7 +103,7 @@ fn a_bucket_loses_nothing_through_a_hang_and_crashes() {
     points.push(note_digest(server.address()));
     let noted_ms = next_ms();
     run(server.address(), "INCR a");
-    wait_until("a segment", || has_spooled(server.dir(), ".segment", noted_ms));
+    wait_until("a segment", || has_spooled(server.dir(), noted_ms));
     drop(seaweed);
     await_state(server.address(), "failing");
     assert_eq!(store.tool("list", &[]).0, 2);

@@ -219,15 +219,10 @@ pub(crate) fn note_digest(server: SocketAddr) -> (String, String) {
     (format_time(next_ms()), call(server, "DEBUG DIGEST"))
 }
 
-/// Whether a data folder's spool has a complete object with this suffix, from a time on.
-///
-/// A snapshot counts only if it begins its timeline. Another one may be in the timeline of a
-/// promoted replica, which is discarded if its backlog does not reach the backup.
-pub(crate) fn has_spooled(dir: &Path, suffix: &str, since_ms: u64) -> bool {
-    let time = |path: PathBuf| {
-        let (prefix, unix_ms) = path.to_str()?.strip_suffix(suffix)?.rsplit_once('-')?;
-        unix_ms.parse().ok().filter(|_| suffix != ".rdb" || prefix.ends_with("_0000000000"))
-    };
+/// Whether a data folder's spool has a complete segment from a time on.
+pub(crate) fn has_spooled(dir: &Path, since_ms: u64) -> bool {
+    let time =
+        |path: PathBuf| path.to_str()?.strip_suffix(".segment")?.rsplit_once('-')?.1.parse().ok();
     entries(&dir.join("backup-spool")).any(|path| time(path) >= Some(since_ms))
 }
 

@@ -6,22 +6,22 @@ use eagle_resp::RespValue;
 use eagle_tests::cluster::text;
 
 use crate::{
-    Checked,
+    RuleResult,
     cell::TAGS,
     commands::CommandMix,
-    connection::{Connection, PASSWORD},
-    deployment::Deployment,
-    faults::{self, EventOverlap, RoundEvent, during_burst, event},
-    operation::{encode_all, now, words},
-    recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, UNSHARDED, WITH_FAILOVER},
-    replies::{
+    connection::{NodeConnection, PASSWORD},
+    deployment::WorldServers,
+    events::faults::{self, EventOverlap, RoundEvent, during_burst, event},
+    operation::{CommandWords, encode_all, now, words},
+    oracle::replies::{
         self,
-        Permit::{Outage, StaleRead},
+        PermittedFailure::{Outage, Redirect, StaleRead},
     },
+    recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, UNSHARDED, WITH_FAILOVER},
 };
 
 /// The number of documents, and of their tags.
-pub(crate) const DOCUMENTS: usize = 2400;
+const DOCUMENTS: usize = 2400;
 pub(crate) const DOCUMENT_TAGS: u8 = 4;
 
 pub(crate) const OPERATORS: &[RoundEvent] = &[
@@ -42,12 +42,7 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
         let mode = mode[it.rng.usize(..mode.len())];
         during_burst(it, &["WAITAOF 1 0 100", mode, "PING"])
     }),
-    event("client-pause", ALL, EventOverlap::Any, &[], |it| {
-        // In Redis too, a pause of all clients includes the one that would end it.
-        during_burst(it, &["CLIENT PAUSE 60000 WRITE", "WAIT 1 5", "CLIENT UNPAUSE"])?;
-        it.undo.push("CLIENT UNPAUSE".into());
-        Ok(())
-    }),
+    event("client-pause", ALL, EventOverlap::Any, &[], pause_writes),
     event("snapshot", UNSHARDED, EventOverlap::Alone, &[], |it| {
         it.snapshot = save(it);
         it.snapshot.map_or_else(|| it.excuse("SAVE"), |_| Ok(()))
@@ -56,16 +51,18 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
     event("previous-release", ALL, EventOverlap::Any, &[Outage], |it| {
         restart(it, |it, index| it.hosts[index].is_old ^= true)
     }),
-    event("password-change", GROUP | CLUSTERS, EventOverlap::Any, &[], change_password),
-    event("secret-change", GROUP | CLUSTERS, EventOverlap::First, &[], change_secret),
     event("failover", WITH_FAILOVER, EventOverlap::Any, &[Outage], fail_over),
     event("role-swap", REPLICAS, EventOverlap::Alone, &[Outage, StaleRead], swap_roles),
+    event("detached-replica", REPLICAS, EventOverlap::Alone, &[], detach_replica),
     event("slot-migration", CLUSTERS, EventOverlap::Any, &[], migrate_slots),
     event("key-migration", CLUSTERS, EventOverlap::Alone, &[], migrate_keys),
 ];
 
 /// Stops a node, lets `change` work on its folder, and starts it.
-pub(crate) fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, usize)) -> Checked {
+pub(crate) fn restart(
+    it: &mut WorldServers<'_>,
+    change: fn(&mut WorldServers<'_>, usize),
+) -> RuleResult {
     let victim = it.victim();
     it.await_burst();
     it.stop(victim)?;
@@ -74,56 +71,52 @@ pub(crate) fn restart(it: &mut Deployment<'_>, change: fn(&mut Deployment<'_>, u
     Ok(())
 }
 
-/// Once a password is revoked, a login with it neither writes nor reads a later write. It ends when
-/// its node has caught up.
-fn change_password(it: &mut Deployment<'_>) -> Checked {
-    if it.recipe.is_cluster() && !it.recipe.has("shared-users") {
-        return Ok(());
-    }
-    let (old, later) = (format!("p{}", it.rng.u32(..)), it.rng.u32(..).to_string());
-    let (user, revocation) = match it.recipe.has("password") && it.rng.bool() {
-        true => ("default", format!("CONFIG SET requirepass {PASSWORD}")),
-        false => ("guest", "ACL SETUSER guest resetpass".into()),
-    };
-    let [first, second] = [(); 2].map(|()| it.victim());
-    if !it.succeeds(first, &format!("ACL SETUSER {user} on >{old} ~* +@all")) {
-        return Ok(());
-    }
-    if it.round.permits.contains(&Outage) {
-        faults::cut_off(it);
-    }
-    if !it.succeeds(second, &revocation) {
-        return Ok(());
-    }
-    it.all().for_each(|index| drop(it.ask(index, &format!("SET guest {later}"))));
-    for index in it.all() {
-        let Some(mut guest) = Connection::open(it.node(index).port, 2) else { continue };
-        let lines = [&format!("AUTH {user} {old}"), "GET guest", "SET guest 1"];
-        let replies = lines.map(|line| guest.call(line).as_ref().map(text).unwrap_or_default());
-        if replies[0] == "OK" && (replies[1] == later || replies[2] == "OK") {
-            return Err(format!("a revoked password works: {replies:?} on n{index}"));
+/// No write takes effect during the pause. One of all clients would include its own end.
+fn pause_writes(it: &mut WorldServers<'_>) -> RuleResult {
+    let (victim, pause) = (it.victim(), "CLIENT PAUSE 600000 WRITE");
+    let value = it.rng.u32(..).to_string();
+    let connections = [(); 2].map(|()| it.connect(victim, 2));
+    let [Some(mut writer), Some(mut reader)] = connections else { return Ok(()) };
+    it.undo.push("CLIENT UNPAUSE".into());
+    it.await_burst();
+    if faults::ask_with_locks(it, victim, words(pause))? || it.succeeds(victim, pause) {
+        writer.exchange(&encode_all(&[words(&format!("SET {{b}}paused {value}"))]), 0);
+        it.await_burst();
+        it.ask(victim, "WAIT 1 5");
+        // The primary may be another node by now, and an old read may wait for it.
+        if !it.has_short_timeout
+            && reader.call("GET {b}paused").is_some_and(|it| text(&it) == value)
+        {
+            return Err(format!("a write during a pause: on n{victim}"));
         }
-        it.revoked.extend((replies[0] == "OK").then_some(guest));
     }
+    it.ask(victim, "CLIENT UNPAUSE");
     Ok(())
 }
 
-fn change_secret(it: &mut Deployment<'_>) -> Checked {
-    let line = format!("cluster-secret s{}", it.rng.u32(..));
-    if !it.succeeds(0, &format!("CONFIG SET {line}")) {
-        return Ok(());
-    }
-    it.added_config.push(line.clone());
-    it.all().try_for_each(|index| {
+/// A replica takes writes of its own for a while, which it must lose again.
+fn detach_replica(it: &mut WorldServers<'_>) -> RuleResult {
+    let victim = it.all().rfind(|index| it.hosts[*index].follows.is_some()).expect("a replica");
+    let port = it.node(it.hosts[victim].follows.expect("a primary")).port;
+    let keys = it.live_keys.join(" ");
+    let write = [format!("DEL own {keys}"), "FLUSHALL".into(), "SET own 1".into()];
+    let lines = [
+        "ACL SETUSER app off",
+        "REPLICAOF NO ONE",
+        &write[it.rng.usize(..write.len())],
+        &format!("REPLICAOF 127.0.0.1 {port}"),
+        "ACL SETUSER app on",
+    ];
+    lines.into_iter().try_for_each(|line| {
         it.await_burst();
-        it.insist(index, &format!("CONFIG SET {line}"))
+        it.insist(victim, line)
     })
 }
 
 /// Changes some or most of the documents of an index that is large enough to be saved.
-fn write_documents(it: &mut Deployment<'_>) -> Checked {
+fn write_documents(it: &mut WorldServers<'_>) -> RuleResult {
     let (primary, count) = (it.primary(), [30, 2 * DOCUMENTS][it.rng.usize(..2)]);
-    let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
+    let Some(mut connection) = it.connect(primary, 2) else { return Ok(()) };
     it.has_index |= it.succeeds(primary, "FT.CREATE docs PREFIX 1 doc: SCHEMA t TAG");
     let mut requests = Vec::new();
     for _ in 0..count {
@@ -146,7 +139,7 @@ fn write_documents(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-fn set_directives(it: &mut Deployment<'_>) -> Checked {
+fn set_directives(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     let mut lines = it.draw_directives(victim);
     it.rng.shuffle(&mut lines);
@@ -154,15 +147,14 @@ fn set_directives(it: &mut Deployment<'_>) -> Checked {
         let (name, value) = line.split_once(' ').expect("a value");
         let args = [words("CONFIG SET"), vec![name.into(), value.into()]].concat();
         it.await_burst();
-        let reply =
-            Connection::open(it.node(victim).port, 2).and_then(|mut it| it.call_words(args));
+        let reply = it.connect(victim, 2).and_then(|mut it| it.call_words(args));
         it.trace(format!("n{victim}: CONFIG SET {line} => {:?}", reply.as_ref().map(text)));
     }
     Ok(())
 }
 
 /// A node must start with the file that it has written.
-fn rewrite_config(it: &mut Deployment<'_>) -> Checked {
+fn rewrite_config(it: &mut WorldServers<'_>) -> RuleResult {
     set_directives(it)?;
     let victim = it.victim();
     // `CONFIG SET` takes a limit that is too low for a start.
@@ -193,20 +185,35 @@ const INSPECTIONS: &str = "\
     CLUSTER SLOT-STATS SLOTSRANGE 0 1; \
     UPGRADE FINALIZE";
 
+/// They must not change their key, on a replica either.
+const KEY_INSPECTIONS: [&str; 3] = ["DEBUG OBJECT", "DEBUG DIGEST-VALUE", "MEMORY USAGE"];
+
 /// Sends commands that concern no cell. They must get a reply, and disturb nobody.
-fn inspect(it: &mut Deployment<'_>) -> Checked {
+fn inspect(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     let fixed = INSPECTIONS.replace("$sha", "930269f31393d0be681588b6ab08dccee7d6bb67");
     let id = if it.recipe.is_cluster() { it.id(victim) } else { "none".into() };
     let fixed = fixed.replace("$id", &id);
-    let drawn =
-        (0..100).map(|_| vec![CommandMix::inspection(&it.vocabulary.commands, &mut it.rng)]);
-    let sessions = Vec::from_iter(drawn.chain([fixed.split("; ").map(words).collect()]));
+    let of_key = |key| KEY_INSPECTIONS.map(|line| words(&format!("{line} {key}")));
+    let of_keys = it.live_keys.iter().flat_map(of_key).collect();
+    let drawn = (0..60).map(|_| vec![CommandMix::inspection(&it.vocabulary.commands, &mut it.rng)]);
+    let sessions = [of_keys].into_iter().chain(drawn);
+    let sessions = Vec::from_iter(sessions.chain([fixed.split("; ").map(words).collect()]));
     for (nth, requests) in sessions.into_iter().enumerate() {
         if nth % 10 == 0 {
             it.await_burst();
         }
-        let mut connection = Connection::open(it.node(victim).port, it.recipe.protocol());
+        // These would end the transaction, or open another.
+        let is_plain = |args: &CommandWords| {
+            !replies::lists("multi exec discard reset", &replies::show_bytes(&args[0]))
+        };
+        if let [args] = &requests[..]
+            && is_plain(args)
+            && faults::ask_with_locks(it, victim, args.clone())?
+        {
+            continue;
+        }
+        let mut connection = it.connect(victim, it.recipe.protocol());
         let mut last = Vec::new();
         for mut args in requests {
             args.iter_mut().filter(|arg| *arg == b"$last").for_each(|arg| arg.clone_from(&last));
@@ -222,6 +229,7 @@ fn inspect(it: &mut Deployment<'_>) -> Checked {
                         last = number.to_string().into();
                     }
                 }
+                None => return Ok(()),
                 _ => break,
             }
         }
@@ -231,9 +239,9 @@ fn inspect(it: &mut Deployment<'_>) -> Checked {
 
 /// Overwrites about a megabyte in keys of no cell, so that pools grow and are compacted. A value
 /// repeats its key, and must be whole if it exists.
-pub(crate) fn write_ballast(it: &mut Deployment<'_>) -> Checked {
+pub(crate) fn write_ballast(it: &mut WorldServers<'_>) -> RuleResult {
     let (primary, len) = (it.primary(), [300, 3000, 30_000][it.rng.usize(..3)]);
-    let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
+    let Some(mut connection) = it.connect(primary, 2) else { return Ok(()) };
     // Writes wait for a disk that has failed.
     connection.set_timeout(std::time::Duration::from_secs(2));
     for nth in 0..(1 << 20) / len.max(3000) {
@@ -254,11 +262,11 @@ pub(crate) fn write_ballast(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Copies a new snapshot of the primary. Returns the times between which it was taken.
-pub(crate) fn save(it: &mut Deployment<'_>) -> Option<(u64, u64)> {
+pub(crate) fn save(it: &mut WorldServers<'_>) -> Option<(u64, u64)> {
     let primary = it.primary();
-    let mut connection = Connection::open(it.node(primary).port, 2)?;
+    let mut connection = it.connect(primary, 2)?;
     // A group closes this connection if the role changes.
-    let is_primary = |connection: &mut Connection| {
+    let is_primary = |connection: &mut NodeConnection| {
         connection.info("replication", "role").is_some_and(|it| it == "master")
     };
     it.await_burst();
@@ -269,7 +277,7 @@ pub(crate) fn save(it: &mut Deployment<'_>) -> Option<(u64, u64)> {
     (is_saved && copy() && is_primary(&mut connection)).then(|| (sent, now()))
 }
 
-fn fail_over(it: &mut Deployment<'_>) -> Checked {
+fn fail_over(it: &mut WorldServers<'_>) -> RuleResult {
     let replicas = Vec::from_iter(it.all().filter(|index| !it.is_primary(*index)));
     let (index, line) = match (it.rng.u8(..3), it.rng.choice(replicas)) {
         (0, _) if it.recipe.shape() == GROUP => (it.primary(), "FAILOVER"),
@@ -289,7 +297,7 @@ fn fail_over(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// A planned failover between plain servers.
-fn swap_roles(it: &mut Deployment<'_>) -> Checked {
+fn swap_roles(it: &mut WorldServers<'_>) -> RuleResult {
     let old = it.all().find(|index| it.hosts[*index].follows.is_none()).expect("a primary");
     let new = it.all().find(|index| it.hosts[*index].follows == Some(old)).expect("a replica");
     it.await_burst();
@@ -309,18 +317,23 @@ fn swap_roles(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
+/// The node that serves one of the slots of [`TAGS`].
+fn owner(it: &WorldServers<'_>, slot: u16) -> Option<usize> {
+    let (tag, _) = TAGS.iter().find(|row| row.1 == slot)?;
+    let line = format!("EXISTS {tag}");
+    it.all().find(|index| matches!(it.node(*index).ask(&line), Some(RespValue::Integer(_))))
+}
+
 /// The slot of some cells, its owner, and another primary.
-fn draw_move(it: &mut Deployment<'_>) -> Option<(u16, usize, usize)> {
-    let (tag, slot) = TAGS[it.rng.usize(..TAGS.len())];
-    let owns = |index: &usize| {
-        matches!(it.node(*index).ask(&format!("EXISTS {tag}")), Some(RespValue::Integer(_)))
-    };
-    let source = it.all().find(owns)?;
+fn draw_move(it: &mut WorldServers<'_>) -> Option<(u16, usize, usize)> {
+    let of_live = TAGS.iter().find(|(tag, _)| it.live_keys.iter().any(|key| key.starts_with(tag)));
+    let slot = of_live.filter(|_| it.rng.bool()).unwrap_or(&TAGS[it.rng.usize(..TAGS.len())]).1;
+    let source = owner(it, slot)?;
     let others = Vec::from_iter(it.all().filter(|index| *index != source && it.is_primary(*index)));
     Some((slot, source, it.rng.choice(others)?))
 }
 
-fn migrate_slots(it: &mut Deployment<'_>) -> Checked {
+fn migrate_slots(it: &mut WorldServers<'_>) -> RuleResult {
     let Some((slot, source, target)) = draw_move(it) else { return Ok(()) };
     let (index, line) = match it.rng.bool() {
         true => (
@@ -330,7 +343,14 @@ fn migrate_slots(it: &mut Deployment<'_>) -> Checked {
         false => (target, format!("CLUSTER MIGRATION IMPORT {slot} {slot}")),
     };
     it.await_burst();
-    it.ask(index, &line);
+    let has_started = it.succeeds(index, &line);
+    // Nothing else that this round permits may stop it.
+    if has_started && it.round.permits.iter().all(|it| *it == Redirect) && it.rng.bool() {
+        return it.wait_until("a migration does not end", |it| {
+            it.await_burst();
+            owner(it, slot) == Some(target)
+        });
+    }
     for _ in 0..it.rng.u8(..12) {
         it.await_burst();
     }
@@ -341,8 +361,8 @@ fn migrate_slots(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Moves a slot key by key, as `redis-cli --cluster reshard` does.
-fn migrate_keys(it: &mut Deployment<'_>) -> Checked {
-    let is_idle = |it: &Deployment<'_>, index| {
+fn migrate_keys(it: &mut WorldServers<'_>) -> RuleResult {
+    let is_idle = |it: &WorldServers<'_>, index| {
         let moves = it.node(index).ask("CLUSTER GETSLOTMIGRATIONS").as_ref().map(replies::show);
         let ended = |moves: &str| {
             ["success", "cancelled", "failed"]

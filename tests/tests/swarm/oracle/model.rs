@@ -7,45 +7,48 @@ use eagle_resp::RespValue;
 use eagle_tests::{clock::TestClock, cluster::text, oracles, process::eagledb_path};
 
 use crate::{
-    Checked,
-    connection::Connection,
-    history::Messages,
-    node::Node,
-    operation::{Operation, encode_all},
-    recipe::Recipe,
-    replies, statistics,
-    subscribers::Subscriber,
+    RuleResult,
+    connection::NodeConnection,
+    node::NodeProcess,
+    operation::{CellOperation, encode_all},
+    oracle::{history::ChannelMessages, replies, subscribers::ChannelSubscriber},
+    recipe::WorldRecipe,
+    statistics,
 };
 
 /// An operation with the time of the wall clock at which it runs.
 #[derive(Clone)]
 pub(crate) struct ModelStep {
-    operation: Rc<Operation>,
+    operation: Rc<CellOperation>,
     bytes: Rc<[u8]>,
     requests: usize,
     wall_ms: u64,
 }
 
 impl ModelStep {
-    pub(crate) fn new(operation: Operation, wall_ms: u64) -> Self {
+    pub(crate) fn new(operation: CellOperation, wall_ms: u64) -> Self {
         let requests = operation.requests();
         let (bytes, requests) = (encode_all(&requests).into(), requests.len());
         Self { operation: operation.into(), bytes, requests, wall_ms }
     }
 }
 
-pub(crate) struct Model {
-    node: Node,
+pub(crate) struct ModelServer {
+    node: NodeProcess,
     clock: TestClock,
-    connection: Connection,
-    subscriber: Option<Subscriber>,
+    connection: NodeConnection,
+    subscriber: Option<ChannelSubscriber>,
     /// Whether the server has the state after the path that its caller has.
     has_state: bool,
 }
 
-impl Model {
+impl ModelServer {
     /// `directives` are those that affect replies.
-    pub(crate) fn start(mut node: Node, recipe: &Recipe, directives: &[String]) -> Checked<Self> {
+    pub(crate) fn start(
+        mut node: NodeProcess,
+        recipe: &WorldRecipe,
+        directives: &[String],
+    ) -> RuleResult<Self> {
         let (binary, own) = match recipe.has("redis") {
             true => (oracles::redis8(), "save \"\""),
             false => (eagledb_path(), "pool none\nshards 1\nspin-us 0\nadmin-port 0"),
@@ -57,7 +60,7 @@ impl Model {
         // Keys then expire only as a result of the steps.
         connection.call("DEBUG SET-ACTIVE-EXPIRE 0");
         let subscriber =
-            recipe.has("subscribers").then(|| Subscriber::connect(node.port)).flatten();
+            recipe.has("subscribers").then(|| ChannelSubscriber::connect(node.port)).flatten();
         Ok(Self { node, clock, connection, subscriber, has_state: false })
     }
 
@@ -80,14 +83,14 @@ impl Model {
             for steps in path.chunk_by(|a, b| a.wall_ms == b.wall_ms) {
                 self.execute(steps);
             }
-            self.add_messages(&mut Messages::new());
+            self.add_messages(&mut ChannelMessages::new());
         }
         let replies = self.execute(std::slice::from_ref(step));
         replies::comparable(&step.operation, &step.operation.result(replies))
     }
 
     /// Adds the messages that it has published since the last call.
-    pub(crate) fn add_messages(&mut self, messages: &mut Messages) {
+    pub(crate) fn add_messages(&mut self, messages: &mut ChannelMessages) {
         let Some(subscriber) = &mut self.subscriber else { return };
         let heard = subscriber.read_all(&mut self.connection).expect("the model publishes");
         for (channel, message) in heard {

@@ -7,18 +7,24 @@ use std::{
     process::Command,
 };
 
-use eagle_tests::machine::files_below;
+use eagle_tests::{machine::files_below, process::eagledb_path};
 
 use crate::{
-    Checked,
+    RuleResult,
     connection::wait_for,
-    deployment::Deployment,
-    faults::{EventOverlap, RoundEvent, event},
-    history::PermittedLoss,
+    deployment::WorldServers,
+    events::{
+        faults::{EventOverlap, RoundEvent, event},
+        operators::{restart, save},
+    },
+    node::NodeProcess,
     operation::now,
-    operators::{restart, save},
+    oracle::{
+        history::PermittedLoss,
+        replies::PermittedFailure::{DiskError, Outage},
+    },
     recipe::{ALL, REPLICAS, SINGLE, UNSHARDED, WITH_FAILOVER},
-    replies::Permit::{DiskError, Outage},
+    world::SPARE_PORT_OFFSET,
 };
 
 pub(crate) const FOLDER_EVENTS: &[RoundEvent] = &[
@@ -36,6 +42,7 @@ pub(crate) const FOLDER_EVENTS: &[RoundEvent] = &[
         &[Outage],
         restore_folder,
     ),
+    event("standalone-run", WITH_FAILOVER, EventOverlap::First, &[Outage], run_standalone),
     event("folder-copy", SINGLE | REPLICAS, EventOverlap::Any, &[], |it| {
         it.copies_folder = true;
         Ok(())
@@ -49,7 +56,7 @@ pub(crate) fn run_shell(dir: &Path, script: &str, other: &Path) {
 }
 
 /// Runs one of these scripts in a node's folder, and syncs that. `$0` is a path beside it.
-fn change_files(it: &mut Deployment<'_>, index: usize, scripts: &[&str]) {
+fn change_files(it: &mut WorldServers<'_>, index: usize, scripts: &[&str]) {
     let script = scripts[it.rng.usize(..scripts.len())];
     it.trace(format!("n{index}: {script}"));
     run_shell(&it.node(index).dir, script, &it.node(index).file("old"));
@@ -63,7 +70,7 @@ pub(crate) fn pools_in(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Overwrites so many bytes in a part of a pool that is in use.
-pub(crate) fn damage_pool(it: &mut Deployment<'_>, dir: &Path, len: usize) {
+pub(crate) fn damage_pool(it: &mut WorldServers<'_>, dir: &Path, len: usize) {
     let path = it.rng.choice(pools_in(dir)).expect("a pool");
     let bytes = fs::read(&path).expect("a pool");
     let used = bytes.chunks(512).enumerate().filter(|(_, sector)| **sector != [0; 512]);
@@ -74,13 +81,13 @@ pub(crate) fn damage_pool(it: &mut Deployment<'_>, dir: &Path, len: usize) {
     file.write_all_at(&vec![it.rng.u8(..2) * 0x55; len], offset as u64).expect("a writable file");
 }
 
-fn end(it: &mut Deployment<'_>, index: usize) -> Checked {
+fn end(it: &mut WorldServers<'_>, index: usize) -> RuleResult {
     it.await_burst();
     if it.rng.bool() { it.kill(index) } else { it.stop(index) }
 }
 
 /// Copies the folder as to another disk, with or without its times.
-fn move_folder(it: &mut Deployment<'_>, index: usize) {
+fn move_folder(it: &mut WorldServers<'_>, index: usize) {
     let scripts = [
         r#"rm -rf "$0"; cp -a . "$0"; rm -rf ./*; cp -a "$0"/. ."#,
         r#"rm -rf "$0"; cp -r . "$0"; rm -rf ./*; cp -r "$0"/. ."#,
@@ -91,7 +98,7 @@ fn move_folder(it: &mut Deployment<'_>, index: usize) {
 }
 
 /// The folder has another name for a while, and the server keeps running.
-fn rename_folder(it: &mut Deployment<'_>) -> Checked {
+fn rename_folder(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     let (dir, other) = (it.node(victim).dir.clone(), it.node(victim).file("renamed"));
     it.await_burst();
@@ -107,7 +114,7 @@ fn rename_folder(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Deletes some of the files without which a start is only slower.
-fn delete_caches(it: &mut Deployment<'_>, index: usize) {
+fn delete_caches(it: &mut WorldServers<'_>, index: usize) {
     for path in files_below(&it.node(index).dir) {
         let name = path.file_name().expect("a name").to_string_lossy();
         let is_cache = name.starts_with("shard")
@@ -119,7 +126,7 @@ fn delete_caches(it: &mut Deployment<'_>, index: usize) {
 }
 
 /// A server whose pools are deleted saves its data when it is stopped.
-fn delete_pools(it: &mut Deployment<'_>) -> Checked {
+fn delete_pools(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_burst();
     run_shell(&it.node(0).dir, "find . -name 'shard-*' -delete || true", &it.top);
     it.sleep(&[0, 50, 1500]);
@@ -131,7 +138,7 @@ fn delete_pools(it: &mut Deployment<'_>) -> Checked {
 
 /// One pool is missing at a start, or all as with an unmounted volume. The server must refuse to
 /// start, and have its data once they are back.
-fn hide_pools(it: &mut Deployment<'_>) -> Checked {
+fn hide_pools(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.all().find(|index| it.hosts[*index].follows.is_none()).expect("a primary");
     end(it, victim)?;
     let mut pools = pools_in(&it.node(victim).dir);
@@ -156,7 +163,7 @@ fn hide_pools(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// `dir` changes until the next start. The pools must stay where they are.
-fn change_dir(it: &mut Deployment<'_>) -> Checked {
+fn change_dir(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     let other = it.node(victim).file("other");
     fs::create_dir_all(&other).expect("a writable folder");
@@ -166,7 +173,7 @@ fn change_dir(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// The server goes back to a snapshot, in one of the ways that the manual describes.
-fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
+fn restore_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
     let Some((kept_before, lost_after)) = save(it) else { return it.excuse("SAVE") };
     it.await_burst();
     let keeps_pools = it.rng.u8(..3) == 0 && !it.recipe.has("indexes");
@@ -188,7 +195,7 @@ fn restore_snapshot(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// A node goes back to an earlier copy of its folder. Only a group has the later writes elsewhere.
-fn restore_folder(it: &mut Deployment<'_>) -> Checked {
+fn restore_folder(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_redundancy()?;
     let victim = it.victim();
     end(it, victim)?;
@@ -197,7 +204,13 @@ fn restore_folder(it: &mut Deployment<'_>) -> Checked {
     it.start(victim);
     it.heal()?;
     end(it, victim)?;
-    change_files(it, victim, &[r#"rm -rf ./*; cp -a "$0"/. ."#]);
+    let scripts = [
+        r#"rm -rf ./*; cp -a "$0"/. ."#,
+        r#"tar -cC "$0" . | tar -x"#,
+        r#"tar -cC "$0" --exclude '*.checkpoint' . | tar -x"#,
+    ];
+    // After a resharding, the archive would replace only some of the pools.
+    change_files(it, victim, &scripts[..if it.recipe.has("changing-shards") { 1 } else { 3 }]);
     if it.recipe.shape() & WITH_FAILOVER == 0 && it.hosts[victim].follows.is_none() {
         it.round.losses.push(PermittedLoss { kept_before: copied, lost_after: copied, at: now() });
     }
@@ -205,8 +218,31 @@ fn restore_folder(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
+/// A member's folder is used by a standalone server for a while. The group must not take its data.
+fn run_standalone(it: &mut WorldServers<'_>) -> RuleResult {
+    it.await_redundancy()?;
+    let victim = it.victim();
+    end(it, victim)?;
+    let mut alone = NodeProcess::new(&it.top, "alone", it.node(0).port + SPARE_PORT_OFFSET);
+    alone.dir.clone_from(&it.node(victim).dir);
+    let config = fs::read_to_string(it.node(victim).file("conf")).expect("a configuration");
+    let is_kept =
+        |line: &&str| ["shards ", "pool ", "pool-dirs "].iter().any(|it| line.starts_with(it));
+    let kept = config.lines().filter(is_kept).chain(["admin-port 0", "pin-cores no"]);
+    alone.write_config(&Vec::from_iter(kept.map(String::from)));
+    alone.start(&eagledb_path(), &it.hosts[victim].clock, &[]);
+    alone.await_connection(2)?.call(&format!("DEL own {}", it.live_keys.join(" ")));
+    if it.rng.bool() {
+        alone.ask("SHUTDOWN");
+    }
+    drop(alone);
+    it.hosts[victim].machine.sync(&it.hosts[victim].node.dir);
+    it.start(victim);
+    Ok(())
+}
+
 /// All volumes are lost, and the nodes restore the backup by themselves.
-pub(crate) fn restore_at_start(it: &mut Deployment<'_>) -> Checked {
+pub(crate) fn restore_at_start(it: &mut WorldServers<'_>) -> RuleResult {
     it.all().try_for_each(|index| it.kill(index))?;
     it.all().for_each(|index| it.node(index).wipe());
     it.added_config.push("restore-if-empty yes".into());

@@ -3,22 +3,22 @@
 use eagle_resp::RespValue;
 
 use crate::{
-    Checked,
-    cell::Cell,
-    connection::{Connection, wait_for},
-    operation::{Operation, RequestForm},
-    replies,
+    RuleResult,
+    cell::KeyCell,
+    connection::{NodeConnection, wait_for},
+    operation::{CellOperation, RequestForm},
+    oracle::replies,
 };
 
 /// The channel of the message that follows all others.
 const END: &str = "end";
 
 /// A subscriber of all channels, and so of all keyspace events.
-pub(crate) struct Subscriber(Connection);
+pub(crate) struct ChannelSubscriber(NodeConnection);
 
-impl Subscriber {
+impl ChannelSubscriber {
     pub(crate) fn connect(port: u16) -> Option<Self> {
-        let mut connection = Connection::open(port, 2)?;
+        let mut connection = NodeConnection::open(port, 2)?;
         matches!(connection.call("PSUBSCRIBE *")?, RespValue::Array(_)).then_some(Self(connection))
     }
 
@@ -27,7 +27,7 @@ impl Subscriber {
     /// Expiry is left out, because its time is not defined.
     pub(crate) fn read_all(
         &mut self,
-        publisher: &mut Connection,
+        publisher: &mut NodeConnection,
     ) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
         let RespValue::Integer(_) = publisher.call(&format!("PUBLISH {END} {END}"))? else {
             return None;
@@ -55,18 +55,18 @@ impl Subscriber {
 
 /// A client that tracks the keys of some cells for one round.
 pub(crate) struct TrackingClient {
-    connection: Connection,
+    connection: NodeConnection,
     /// Each key, with its reads and their result.
-    cached: Vec<(String, Operation, RespValue)>,
+    cached: Vec<(String, CellOperation, RespValue)>,
 }
 
 impl TrackingClient {
     pub(crate) fn connect<'a>(
         port: u16,
         mode: &str,
-        cells: impl Iterator<Item = &'a Cell>,
+        cells: impl Iterator<Item = &'a KeyCell>,
     ) -> Option<Self> {
-        let (mut connection, mut cached) = (Connection::open(port, 3)?, Vec::new());
+        let (mut connection, mut cached) = (NodeConnection::open(port, 3)?, Vec::new());
         let RespValue::Simple(_) = connection.call(&format!("CLIENT TRACKING {mode}"))? else {
             return None;
         };
@@ -75,7 +75,7 @@ impl TrackingClient {
                 let mut reads = cell.key_reads(key);
                 // A change of a consumer group does not touch its key.
                 reads.retain(|read| read.key_indices() == [1]);
-                let operation = Operation::new(None, RequestForm::Exec, reads);
+                let operation = CellOperation::new(None, RequestForm::Exec, reads);
                 let result = Self::read(&mut connection, &operation)?;
                 cached.push((key.clone(), operation, result));
             }
@@ -84,14 +84,14 @@ impl TrackingClient {
         Some(Self { connection, cached })
     }
 
-    fn read(connection: &mut Connection, operation: &Operation) -> Option<RespValue> {
+    fn read(connection: &mut NodeConnection, operation: &CellOperation) -> Option<RespValue> {
         let result = connection.run(operation).filter(|it| replies::first_refusal(it).is_none())?;
         Some(replies::comparable(operation, &result))
     }
 
     /// Each key that has changed must have been invalidated. Returns false if the connection is
     /// lost.
-    pub(crate) fn check(mut self) -> Checked<bool> {
+    pub(crate) fn check(mut self) -> RuleResult<bool> {
         for (key, operation, before) in &self.cached {
             let Some(after) = Self::read(&mut self.connection, operation) else { return Ok(false) };
             let Some(change) = replies::difference(operation, &after, before) else { continue };

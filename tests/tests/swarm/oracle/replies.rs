@@ -3,11 +3,11 @@
 use eagle_resp::RespValue;
 use eagle_shard::spec::CommandGroup;
 
-use crate::operation::{Command, Operation};
+use crate::operation::{CellCommand, CellOperation};
 
 /// What a fault or an ingredient permits while it lasts. Anything else of this kind is a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Permit {
+pub(crate) enum PermittedFailure {
     /// Connections end, and nodes do not serve.
     Outage,
     /// Connections end.
@@ -26,27 +26,31 @@ pub(crate) enum Permit {
 }
 
 /// The beginnings of the errors that say that a command has not run.
-const REFUSALS: &[(&str, Permit)] = &[
-    ("LOADING", Permit::Outage),
-    ("MASTERDOWN", Permit::Outage),
-    ("CLUSTERDOWN", Permit::Outage),
-    ("NOREPLICAS", Permit::Outage),
-    ("READONLY", Permit::Outage),
-    ("ERR the server is shutting down", Permit::Outage),
-    ("ERR the node ends", Permit::Outage),
-    ("UNBLOCKED force", Permit::Outage),
-    ("ERR Node ", Permit::Outage),
-    ("MOVED", Permit::Redirect),
-    ("ASK ", Permit::Redirect),
-    ("TRYAGAIN", Permit::Redirect),
-    ("ERR Script attempted to access a non local key", Permit::Redirect),
-    ("OOM", Permit::NoMemory),
-    ("MISCONF", Permit::DiskError),
-    ("IOERR", Permit::DiskError),
-    ("BUSY ", Permit::Busy),
-    ("ERR Script killed", Permit::Busy),
-    ("NOPERM", Permit::NoRights),
-    ("ERR ACL failure", Permit::NoRights),
+const REFUSALS: &[(&str, PermittedFailure)] = &[
+    ("LOADING", PermittedFailure::Outage),
+    ("MASTERDOWN", PermittedFailure::Outage),
+    ("CLUSTERDOWN", PermittedFailure::Outage),
+    ("NOREPLICAS", PermittedFailure::Outage),
+    ("READONLY", PermittedFailure::Outage),
+    ("ERR the server is shutting down", PermittedFailure::Outage),
+    ("ERR the node ends", PermittedFailure::Outage),
+    ("UNBLOCKED force", PermittedFailure::Outage),
+    ("ERR Node ", PermittedFailure::Outage),
+    (
+        "ERR Script attempted to execute a command while the cluster is down",
+        PermittedFailure::Outage,
+    ),
+    ("MOVED", PermittedFailure::Redirect),
+    ("ASK ", PermittedFailure::Redirect),
+    ("TRYAGAIN", PermittedFailure::Redirect),
+    ("ERR Script attempted to access a non local key", PermittedFailure::Redirect),
+    ("OOM", PermittedFailure::NoMemory),
+    ("MISCONF", PermittedFailure::DiskError),
+    ("IOERR", PermittedFailure::DiskError),
+    ("BUSY ", PermittedFailure::Busy),
+    ("ERR Script killed", PermittedFailure::Busy),
+    ("NOPERM", PermittedFailure::NoRights),
+    ("ERR ACL failure", PermittedFailure::NoRights),
 ];
 
 /// How `EXEC` reports that it was refused.
@@ -79,7 +83,7 @@ pub(crate) fn lists(names: &str, name: &str) -> bool {
 }
 
 /// What must be permitted for this reply, if it is a refusal.
-pub(crate) fn refusal(reply: &RespValue) -> Option<Permit> {
+pub(crate) fn refusal(reply: &RespValue) -> Option<PermittedFailure> {
     let RespValue::Error(line) = reply else { return None };
     let line = line.strip_prefix(EXEC_REFUSED).unwrap_or(line);
     REFUSALS.iter().find(|(start, _)| line.starts_with(start.as_bytes())).map(|row| row.1)
@@ -99,7 +103,7 @@ pub(crate) fn parts(reply: &RespValue) -> &[RespValue] {
 }
 
 /// The part of a result that all correct servers agree on.
-pub(crate) fn comparable(operation: &Operation, result: &RespValue) -> RespValue {
+pub(crate) fn comparable(operation: &CellOperation, result: &RespValue) -> RespValue {
     let RespValue::Array(replies) = result else { return canonical(result) };
     let each = replies.iter().enumerate().map(|(nth, reply)| match operation.commands.get(nth) {
         Some(command) if *reply != UNJUDGED => comparable_reply(command, reply),
@@ -110,7 +114,7 @@ pub(crate) fn comparable(operation: &Operation, result: &RespValue) -> RespValue
 
 /// Describes the first difference between two comparable results.
 pub(crate) fn difference(
-    operation: &Operation,
+    operation: &CellOperation,
     got: &RespValue,
     wanted: &RespValue,
 ) -> Option<String> {
@@ -132,7 +136,7 @@ pub(crate) fn difference(
     }
 }
 
-fn comparable_reply(command: &Command, reply: &RespValue) -> RespValue {
+fn comparable_reply(command: &CellCommand, reply: &RespValue) -> RespValue {
     let name = command.spec.name;
     let mut reply = canonical(reply);
     if command.spec.group == CommandGroup::Geo {

@@ -2,25 +2,25 @@
 //! `deploy/manual/failures.md`: no fault may lose an acknowledged write, unless it records a
 //! [`PermittedLoss`].
 
-use std::{fs, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
-use eagle_pmem::test_hooks::{MARKS, MarkAction};
+use eagle_pmem::test_hooks::{MARKS, MarkAction, MarkFile};
 use eagle_resp::RespValue;
 use eagle_tests::failing_call::CallFault;
 
 use crate::{
-    Checked,
-    connection::Connection,
-    deployment::{Deployment, NODE_TIMEOUT_MS},
-    folders,
-    history::PermittedLoss,
-    operation::{encode_all, now, words},
-    operators,
-    recipe::{ALL, CLUSTERS, GROUP, REPLICAS, SINGLE, Shapes, UNSHARDED, WITH_FAILOVER},
-    replies::{
-        self,
-        Permit::{self, Busy, Disconnect, DiskError, Exit, NoMemory, NoRights, Outage},
+    RuleResult,
+    deployment::{NODE_TIMEOUT_MS, WorldServers},
+    events::{folders, operators},
+    operation::{CommandWords, encode_all, now, words},
+    oracle::{
+        history::PermittedLoss,
+        replies::{
+            self,
+            PermittedFailure::{self, Busy, Disconnect, DiskError, Exit, NoMemory, Outage},
+        },
     },
+    recipe::{ALL, CLUSTERS, GROUP, REPLICAS, SINGLE, ShapeSet, UNSHARDED, WITH_FAILOVER},
 };
 
 /// Which other events may happen in the same round.
@@ -35,27 +35,30 @@ pub(crate) enum EventOverlap {
 /// A fault, or something that an operator does.
 pub(crate) struct RoundEvent {
     pub name: &'static str,
-    pub shapes: Shapes,
+    pub shapes: ShapeSet,
     pub overlap: EventOverlap,
-    pub permits: &'static [Permit],
-    pub run: fn(&mut Deployment<'_>) -> Checked,
+    pub permits: &'static [PermittedFailure],
+    pub run: fn(&mut WorldServers<'_>) -> RuleResult,
 }
 
 pub(crate) const fn event(
     name: &'static str,
-    shapes: Shapes,
+    shapes: ShapeSet,
     overlap: EventOverlap,
-    permits: &'static [Permit],
-    run: fn(&mut Deployment<'_>) -> Checked,
+    permits: &'static [PermittedFailure],
+    run: fn(&mut WorldServers<'_>) -> RuleResult,
 ) -> RoundEvent {
     RoundEvent { name, shapes, overlap, permits, run }
 }
 
 /// Their replies exceed the buffers of a socket.
 const STALLED_READS: usize = 8;
-const FAILING_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory];
+/// How long a thread sleeps at a mark.
+pub(crate) const MARK_DELAY: Duration = Duration::from_millis(20);
+const FAILING_DISK: &[PermittedFailure] = &[Outage, Exit, DiskError, NoMemory];
 
-const DAMAGED_DISK: &[Permit] = &[Outage, Exit, DiskError, NoMemory, Permit::Damage];
+const DAMAGED_DISK: &[PermittedFailure] =
+    &[Outage, Exit, DiskError, NoMemory, PermittedFailure::Damage];
 
 /// It also ends each world.
 pub(crate) const KILL_ALL: RoundEvent =
@@ -65,14 +68,17 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     KILL_ALL,
     event("kill", ALL, EventOverlap::Any, &[Outage], kill),
     event("kill-during-start", ALL, EventOverlap::Any, &[Outage], kill_during_start),
-    event("kill-at-mark", ALL, EventOverlap::Any, &[Outage, Exit], |it| {
-        arm_marks(it, MarkAction::Kill)
-    }),
-    event("delay-at-mark", ALL, EventOverlap::Any, &[], |it| {
-        arm_marks(it, MarkAction::Sleep(Duration::from_millis(30)))
-    }),
+    event("kill-at-mark", ALL, EventOverlap::Any, &[Outage, Exit], kill_at_mark),
     event("kill-at-call", ALL, EventOverlap::Any, &[Outage, Exit], |it| arm_call(it, true)),
     event("failing-call", ALL, EventOverlap::Any, DAMAGED_DISK, |it| arm_call(it, false)),
+    event("failing-reads", ALL, EventOverlap::Any, DAMAGED_DISK, fail_reads),
+    event("clock-step", ALL & !SINGLE, EventOverlap::Any, &[], step_clock),
+    event("store-outage", ALL, EventOverlap::Any, &[], |it| {
+        it.link_store("missing");
+        it.await_burst();
+        it.sleep(&[0, 300, 1200]);
+        Ok(())
+    }),
     event("pause", ALL, EventOverlap::Any, &[Outage], pause),
     event("cut-link", ALL & !SINGLE, EventOverlap::Any, &[Outage], cut_link),
     event("lasting-cut", GROUP | CLUSTERS, EventOverlap::Any, &[Outage], |it| {
@@ -125,10 +131,6 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         set_for_round(it, "maxmemory-policy", &format!("volatile-{policy}"), "noeviction");
         limit(it, "maxmemory", "used_memory")
     }),
-    event("lost-rights", ALL, EventOverlap::Any, &[NoRights], |it| {
-        it.undo.push("ACL SETUSER app +@all".into());
-        during_burst(it, &["ACL SETUSER app -@write", "ACL SETUSER app +@all"])
-    }),
     event("client-kill", ALL, EventOverlap::Any, &[Disconnect], |it| {
         during_burst(it, &["CLIENT KILL USER app"])
     }),
@@ -137,6 +139,10 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         it.await_burst();
         let victim = it.victim();
         it.ask(victim, &format!("ECHO {}", "e".repeat(1 << 20)));
+        Ok(())
+    }),
+    event("lock-holder", ALL, EventOverlap::Any, &[], |it| {
+        hold_locks(it);
         Ok(())
     }),
     event("stalled-reader", UNSHARDED, EventOverlap::Any, &[], stall_reader),
@@ -148,21 +154,65 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     }),
 ];
 
-/// Sends commands to one node, each while the clients are active.
-pub(crate) fn during_burst(it: &mut Deployment<'_>, lines: &[&str]) -> Checked {
+/// Sends commands to one node, each while the clients are active. The first may be part of a
+/// transaction that locks keys.
+pub(crate) fn during_burst(it: &mut WorldServers<'_>, lines: &[&str]) -> RuleResult {
     let victim = it.victim();
-    for line in lines {
+    for (nth, line) in lines.iter().enumerate() {
         it.await_burst();
-        it.ask(victim, line);
+        if nth > 0 || !ask_with_locks(it, victim, words(line))? {
+            it.ask(victim, line);
+        }
     }
     Ok(())
 }
 
+/// A script that locks the keys of a cell for so many iterations.
+pub(crate) fn locking_script(it: &WorldServers<'_>, iterations: u32) -> CommandWords {
+    let keys = String::from_iter(it.live_keys.iter().map(|key| format!(" {key}")));
+    words(&format!("EVAL for\ti=1,{iterations}\tdo\tend {}{keys}", it.live_keys.len()))
+}
+
+/// With `admin-transactions`, sometimes sends a command in an `EXEC` that locks the keys of a cell.
+/// Returns whether that has run.
+pub(crate) fn ask_with_locks(
+    it: &mut WorldServers<'_>,
+    index: usize,
+    args: CommandWords,
+) -> RuleResult<bool> {
+    let is_drawn = it.recipe.has("admin-transactions") && it.rng.bool();
+    let connect = || it.connect(index, 2);
+    let Some(mut connection) = is_drawn.then(connect).flatten() else { return Ok(false) };
+    let shown = replies::show_bytes(&args.join(&b' '));
+    let requests = [words("MULTI"), locking_script(it, 100_000), args, words("EXEC")];
+    let reply = connection.exchange(&encode_all(&requests), 4).and_then(|mut all| all.pop());
+    it.trace(format!("n{index}: in EXEC {shown} => {:.200?}", reply.as_ref().map(replies::show)));
+    match reply {
+        None if !it.round.may_disconnect() => Err(format!("no reply: in EXEC {shown}")),
+        reply => Ok(matches!(reply, Some(RespValue::Array(_)))),
+    }
+}
+
+/// Locks the keys of a cell for some milliseconds. The next event does not wait for that.
+pub(crate) fn hold_locks(it: &mut WorldServers<'_>) {
+    let iterations = [1, 3, 9][it.rng.usize(..3)] * 1_000_000;
+    let mut request = locking_script(it, iterations);
+    if it.rng.u8(..4) == 0 {
+        request[0] = "EVAL_RO".into();
+    }
+    for index in it.all().filter(|index| it.is_primary(*index)).collect::<Vec<_>>() {
+        let Some(mut holder) = it.connect(index, 2) else { continue };
+        holder.exchange(&encode_all(std::slice::from_ref(&request)), 0);
+        it.lock_holders.push(holder);
+    }
+    it.await_burst();
+}
+
 /// Kills whatever script runs. One of its own takes long enough for that.
-fn kill_scripts(it: &mut Deployment<'_>) -> Checked {
+fn kill_scripts(it: &mut WorldServers<'_>) -> RuleResult {
     const LOOP: &str = "for\ti=1,2e7\tdo\tend";
     let victim = it.victim();
-    let Some(mut slow) = Connection::open(it.node(victim).port, 2) else { return Ok(()) };
+    let Some(mut slow) = it.connect(victim, 2) else { return Ok(()) };
     let library =
         format!("#!lua\tname=slow\nredis.register_function('slow',function(){LOOP}\tend)");
     let (request, kill) =
@@ -179,7 +229,7 @@ fn kill_scripts(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-fn kill(it: &mut Deployment<'_>) -> Checked {
+fn kill(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     it.await_burst();
     it.kill(victim)?;
@@ -188,7 +238,7 @@ fn kill(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-fn kill_all(it: &mut Deployment<'_>) -> Checked {
+fn kill_all(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_burst();
     it.hosts.iter().for_each(|host| host.node.signal("KILL"));
     it.all().try_for_each(|index| it.kill(index))?;
@@ -201,7 +251,7 @@ fn kill_all(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-fn kill_during_start(it: &mut Deployment<'_>) -> Checked {
+fn kill_during_start(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     it.await_burst();
     for _ in 0..it.rng.u8(2..5) {
@@ -212,27 +262,60 @@ fn kill_during_start(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-/// The action happens later in the round. The marks that this node has not reached yet are
-/// preferred, because a frequent one would always come first.
-fn arm_marks(it: &mut Deployment<'_>, action: MarkAction) -> Checked {
+/// The kill happens later in the round. The marks that this node has not reached yet are preferred,
+/// because a frequent one would always come first.
+fn kill_at_mark(it: &mut WorldServers<'_>) -> RuleResult {
     let (victim, frequent_percent) = (it.victim(), [0, 0, 20][it.rng.usize(..3)]);
     for (mark, name) in MARKS.iter().enumerate() {
-        if it.rng.u8(..100)
-            < if it.hosts[victim].marks.count(mark) > 0 { frequent_percent } else { 50 }
-        {
-            it.hosts[victim].marks.set_action(mark, action);
-            it.trace(format!("n{victim}: {action:?} at {name}"));
+        let percent = if it.hosts[victim].marks.count(mark) > 0 { frequent_percent } else { 50 };
+        if it.rng.u8(..100) < percent {
+            it.hosts[victim].marks.set_action(mark, MarkAction::Kill);
+            it.trace(format!("n{victim}: to be killed at {name}"));
         }
     }
-    if it.round.permits.contains(&Exit) {
-        return maybe_restart(it, victim);
+    maybe_restart(it, victim)
+}
+
+/// Makes each node sleep once in this round at some marks, and returns those.
+pub(crate) fn delay_marks(it: &mut WorldServers<'_>) -> Vec<(Arc<MarkFile>, usize)> {
+    let hosts = it.hosts.iter().filter(|_| it.recipe.has("slow-marks"));
+    let all = hosts.flat_map(|host| (0..MARKS.len()).map(|mark| (host.marks.clone(), mark)));
+    let drawn = Vec::from_iter(all.filter(|_| it.rng.bool()));
+    drawn
+        .iter()
+        .for_each(|(marks, mark)| _ = marks.set_action(*mark, MarkAction::Sleep(MARK_DELAY)));
+    drawn
+}
+
+/// Lets some reads of the pools fail, each only once.
+fn fail_reads(it: &mut WorldServers<'_>) -> RuleResult {
+    let victim = it.victim();
+    for _ in 0..it.rng.u8(1..8) {
+        let (call, nth) = ("read*".into(), it.rng.u32(1..6));
+        it.hosts[victim].calls.arm(&CallFault { call, nth, kills: false });
+        it.await_burst();
+        it.sleep(&[5]);
     }
-    it.await_burst();
+    Ok(())
+}
+
+/// A clock is an hour wrong until the round ends. That of a primary would change what expires.
+fn step_clock(it: &mut WorldServers<'_>) -> RuleResult {
+    let may_step = |index: &usize| {
+        it.hosts[*index].follows.is_some()
+            || it.recipe.has("clock-skew") && !it.recipe.has("backup")
+    };
+    if let Some(victim) = it.rng.fork().choice(Vec::from_iter(it.all().filter(may_step))) {
+        it.trace(format!("n{victim}: its clock is ahead"));
+        it.hosts[victim].clock.advance(Duration::from_secs(3600));
+        it.await_burst();
+        it.sleep(&[0, 150]);
+    }
     Ok(())
 }
 
 /// The fault happens later in the round: while the node serves, stops or starts.
-fn arm_call(it: &mut Deployment<'_>, kills: bool) -> Checked {
+fn arm_call(it: &mut WorldServers<'_>, kills: bool) -> RuleResult {
     let verbs = ["", "", "", "write", "sync", "open", "read", "stat", "rename", "remove", "create"];
     let (victim, call) = (it.victim(), format!("{}*", verbs[it.rng.usize(..verbs.len())]));
     let most = if call.len() == 1 { 300 } else { 20 };
@@ -243,7 +326,7 @@ fn arm_call(it: &mut Deployment<'_>, kills: bool) -> Checked {
 }
 
 /// Lets an armed fault hit a stop or a start too.
-fn maybe_restart(it: &mut Deployment<'_>, victim: usize) -> Checked {
+fn maybe_restart(it: &mut WorldServers<'_>, victim: usize) -> RuleResult {
     it.await_burst();
     match it.rng.u8(..3) {
         0 => it.kill(victim)?,
@@ -255,7 +338,7 @@ fn maybe_restart(it: &mut Deployment<'_>, victim: usize) -> Checked {
 }
 
 /// Sleeps for less or more than the node timeout, while the clients keep sending.
-fn outlast(it: &mut Deployment<'_>) {
+fn outlast(it: &mut WorldServers<'_>) {
     let total_ms =
         [30, 300, 5 * NODE_TIMEOUT_MS / 2][it.rng.usize(..if it.hosts.len() > 1 { 3 } else { 1 })];
     for _ in 0..5 {
@@ -264,7 +347,7 @@ fn outlast(it: &mut Deployment<'_>) {
     }
 }
 
-fn pause(it: &mut Deployment<'_>) -> Checked {
+fn pause(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     it.await_burst();
     it.trace(format!("n{victim}: paused"));
@@ -276,7 +359,7 @@ fn pause(it: &mut Deployment<'_>) -> Checked {
 
 /// Cuts a node off until the round ends: from one other or all, in one direction or both, and on
 /// one port or all. Returns that node.
-pub(crate) fn cut_off(it: &mut Deployment<'_>) -> usize {
+pub(crate) fn cut_off(it: &mut WorldServers<'_>) -> usize {
     let (victim, only, directions) = (it.victim(), it.rng.usize(..8), it.rng.u8(..4));
     let ports = [&[true][..], &[false], &[true, false], &[true, false]][it.rng.usize(..4)];
     let others =
@@ -292,7 +375,7 @@ pub(crate) fn cut_off(it: &mut Deployment<'_>) -> usize {
     victim
 }
 
-fn cut_link(it: &mut Deployment<'_>) -> Checked {
+fn cut_link(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = cut_off(it);
     outlast(it);
     if it.rng.bool() {
@@ -305,7 +388,7 @@ fn cut_link(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// The others must serve without it.
-fn lose_node(it: &mut Deployment<'_>) -> Checked {
+fn lose_node(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_redundancy()?;
     let victim = it.victim();
     it.await_burst();
@@ -316,7 +399,7 @@ fn lose_node(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-fn lose_disk(it: &mut Deployment<'_>) -> Checked {
+fn lose_disk(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_redundancy()?;
     let victim = match it.recipe.shape() {
         REPLICAS => it.all().rfind(|index| it.hosts[*index].follows.is_some()).expect("a replica"),
@@ -331,7 +414,7 @@ fn lose_disk(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Returns a time at which none of the nodes was running.
-fn lose_power(it: &mut Deployment<'_>, nodes: &[usize]) -> Checked<u64> {
+fn lose_power(it: &mut WorldServers<'_>, nodes: &[usize]) -> RuleResult<u64> {
     it.await_burst();
     nodes.iter().for_each(|index| it.node(*index).signal("KILL"));
     for index in nodes.iter().copied() {
@@ -346,7 +429,7 @@ fn lose_power(it: &mut Deployment<'_>, nodes: &[usize]) -> Checked<u64> {
 
 /// All writes before a `WAITAOF` or a `SAVE` are kept. So are those that are three seconds old with
 /// `sync everysec`, and all with `sync always`.
-fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
+fn lose_unsynced_writes(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_burst();
     let kept_before = now();
     let primaries = Vec::from_iter(it.all().filter(|index| it.is_primary(*index)));
@@ -376,7 +459,7 @@ fn lose_unsynced_writes(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// The fault lasts until the round ends, or for one of these times.
-fn storage_fault(it: &mut Deployment<'_>, fault: &str, times_ms: &[u64]) -> Checked {
+fn storage_fault(it: &mut WorldServers<'_>, fault: &str, times_ms: &[u64]) -> RuleResult {
     let (victim, core) = (it.victim(), if it.rng.bool() { " 0" } else { "" });
     it.await_burst();
     if it.succeeds(victim, &format!("DEBUG STORAGE {fault}{core}")) {
@@ -388,15 +471,17 @@ fn storage_fault(it: &mut Deployment<'_>, fault: &str, times_ms: &[u64]) -> Chec
 }
 
 /// Writes to one shard until that is refused, or 9 MB. The values expire after the round.
-fn fill_pools(it: &mut Deployment<'_>) {
+fn fill_pools(it: &mut WorldServers<'_>) {
     let (primary, value, mut refusals) = (it.primary(), "f".repeat(100_000), 0);
-    let Some(mut connection) = Connection::open(it.node(primary).port, 2) else { return };
+    let Some(mut connection) = it.connect(primary, 2) else { return };
     connection.set_timeout(Duration::from_secs(2));
     for nth in 0..90 {
         let Some(reply) = connection.call(&format!("SET {{b}}filler{nth} {value} PX 100")) else {
             return;
         };
-        refusals += usize::from(replies::refusal(&reply).is_some_and(|it| it != Permit::Redirect));
+        refusals += usize::from(
+            replies::refusal(&reply).is_some_and(|it| it != PermittedFailure::Redirect),
+        );
         if refusals > 20 {
             return;
         }
@@ -404,9 +489,9 @@ fn fill_pools(it: &mut Deployment<'_>) {
 }
 
 /// A client leaves long replies unread, while their value is replaced and its space is reused.
-fn stall_reader(it: &mut Deployment<'_>) -> Checked {
+fn stall_reader(it: &mut WorldServers<'_>) -> RuleResult {
     let (primary, value) = (it.primary(), format!("{:09},", it.rng.u32(..1 << 29)).repeat(120_000));
-    let Some(mut reader) = Connection::open(it.node(primary).port, 2) else { return Ok(()) };
+    let Some(mut reader) = it.connect(primary, 2) else { return Ok(()) };
     reader.set_timeout(Duration::from_secs(2));
     if reader.call(&format!("SET stalled {value} PX 100")) != Some(RespValue::Simple("OK".into())) {
         return Ok(());
@@ -427,7 +512,7 @@ fn stall_reader(it: &mut Deployment<'_>) -> Checked {
     Ok(())
 }
 
-fn fail_disk_visibly(it: &mut Deployment<'_>) -> Checked {
+fn fail_disk_visibly(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.primary();
     if !it.succeeds(victim, "DEBUG STORAGE FAIL-SYNC 5") {
         return Ok(());
@@ -439,7 +524,7 @@ fn fail_disk_visibly(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Overwrites a sector of a pool that is in use. A world has only one, so a sound copy remains.
-fn damage_sector(it: &mut Deployment<'_>) -> Checked {
+fn damage_sector(it: &mut WorldServers<'_>) -> RuleResult {
     let (victim, marker) = (it.victim(), it.top.join("damaged"));
     if fs::File::create_new(marker).is_err() {
         return Ok(());
@@ -453,13 +538,13 @@ fn damage_sector(it: &mut Deployment<'_>) -> Checked {
 }
 
 /// Sets a directive on all nodes until the round ends.
-fn set_for_round(it: &mut Deployment<'_>, name: &str, value: &str, usual: &str) {
+fn set_for_round(it: &mut WorldServers<'_>, name: &str, value: &str, usual: &str) {
     it.undo.push(format!("CONFIG SET {name} {usual}"));
     it.all().for_each(|index| drop(it.ask(index, &format!("CONFIG SET {name} {value}"))));
 }
 
 /// Sets a limit near a figure of `INFO`, and writes beyond it.
-fn limit(it: &mut Deployment<'_>, name: &str, figure: &str) -> Checked {
+fn limit(it: &mut WorldServers<'_>, name: &str, figure: &str) -> RuleResult {
     operators::write_ballast(it)?;
     let primary = it.primary();
     let Some(used) = it.info(primary, "everything", figure).and_then(|it| it.parse::<u64>().ok())

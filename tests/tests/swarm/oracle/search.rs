@@ -9,12 +9,14 @@ use std::{cmp::Reverse, collections::HashSet};
 use eagle_resp::RespValue;
 
 use crate::{
-    Checked,
-    cell::Cell,
-    history::{Messages, OperationRecord, PermittedLoss, Round},
-    model::{Model, ModelStep},
-    operation::{Command, Operation, RequestForm, words},
-    replies::{self, lists},
+    RuleResult,
+    cell::KeyCell,
+    operation::{CellCommand, CellOperation, RequestForm, words},
+    oracle::{
+        history::{ChannelMessages, OperationRecord, PermittedLoss, RoundHistory},
+        model::{ModelServer, ModelStep},
+        replies::{self, lists},
+    },
     statistics,
 };
 
@@ -30,7 +32,11 @@ enum EarlyEnd {
 
 /// Judges a cell in all rounds. A round ends with a complete audit, so all orders that explain it
 /// leave the same state, and the next round needs only one of them.
-pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked {
+pub(crate) fn judge(
+    model: &mut ModelServer,
+    cell: &KeyCell,
+    rounds: &[RoundHistory],
+) -> RuleResult {
     let start_ms = rounds.get(cell.first_round).map_or(0, |round| round.wall_ms);
     let mut path =
         Vec::from_iter(cell.removal().into_iter().map(|it| ModelStep::new(it, start_ms)));
@@ -44,38 +50,66 @@ pub(crate) fn judge(model: &mut Model, cell: &Cell, rounds: &[Round]) -> Checked
             let own = heard.iter().filter(|(channel, _)| cell.owns_channel(channel));
             own.map(|(channel, messages)| (channel.clone(), messages.clone())).collect()
         });
-        let mut search = OrderSearch {
-            done: vec![false; entries.len()],
-            entries: &entries,
-            model,
-            cell,
-            round,
-            path,
-            heard,
-            failed: None,
-            steps: 0,
-            has_fitted: vec![false; entries.len()],
-            mismatches: Vec::new(),
-        };
         statistics::add("searches", u64::from(number <= cell.last_round));
-        search.model.add_messages(&mut Messages::new());
-        match search.extend(&Messages::new(), &round.losses) {
-            Ok(true) => path = search.path,
-            Ok(false) | Err(EarlyEnd::Refuted) => {
-                let (mismatches, name) = (search.explain(), &cell.name);
+        let likely = likely_entries(&entries);
+        let attempts = likely.iter().map(|it| (it, STEPS_MAX / 4)).chain([(&entries, STEPS_MAX)]);
+        let mut outcome = Ok(());
+        for (entries, steps_left) in attempts {
+            let mut search = OrderSearch {
+                done: vec![false; entries.len()],
+                entries,
+                model,
+                cell,
+                round,
+                path: path.clone(),
+                heard: heard.clone(),
+                failed: None,
+                steps_left,
+                has_fitted: vec![false; entries.len()],
+                mismatches: Vec::new(),
+            };
+            search.model.add_messages(&mut ChannelMessages::new());
+            outcome = match search.extend(&ChannelMessages::new(), &round.losses) {
+                Ok(true) => {
+                    (path, outcome) = (search.path, Ok(()));
+                    break;
+                }
+                Ok(false) | Err(EarlyEnd::Refuted) => Err(Some(search.explain())),
+                Err(EarlyEnd::TooManySteps) => Err(None),
+            };
+            model.forget_state();
+        }
+        match outcome {
+            Ok(()) => statistics::add("judged operations", entries.len() as u64),
+            Err(Some(mismatches)) => {
+                let name = &cell.name;
                 return Err(format!("no serial order: {mismatches}\nin round {number} of {name}"));
             }
-            Err(EarlyEnd::TooManySteps) => {
+            Err(None) => {
                 statistics::count("inconclusive searches");
                 return Ok(());
             }
         }
-        statistics::add("judged operations", entries.len() as u64);
     }
     Ok(())
 }
 
+/// The entries with far fewer orders, if there are unanswered operations. Of those, a connection
+/// has usually run only the first ones, and none after its end.
+fn likely_entries(entries: &[SearchEntry]) -> Option<Vec<SearchEntry>> {
+    let restrict = |entry: &SearchEntry| {
+        let OperationRecord { ended, abandoned, .. } = entry.record;
+        let ends_prefix = entry.record.ends_prefix || abandoned < u64::MAX;
+        let record =
+            OperationRecord { ended: ended.min(abandoned), ends_prefix, ..entry.record.clone() };
+        SearchEntry { record, ..entry.clone() }
+    };
+    let unanswered = entries.iter().filter(|it| it.record.abandoned < u64::MAX).count();
+    (unanswered > 2).then(|| entries.iter().map(restrict).collect())
+}
+
 /// An operation that needs a place in the order.
+#[derive(Clone)]
 struct SearchEntry {
     record: OperationRecord,
     step: ModelStep,
@@ -86,7 +120,7 @@ struct SearchEntry {
 }
 
 /// The operations of a cell in a round, or `None` if the model cannot follow them.
-fn entries(cell: &Cell, round: &Round) -> Checked<Option<Vec<SearchEntry>>> {
+fn entries(cell: &KeyCell, round: &RoundHistory) -> RuleResult<Option<Vec<SearchEntry>>> {
     let mut records = Vec::new();
     let own = round.records.iter().filter(|it| it.operation.cell.is_none_or(|id| id == cell.id));
     let mut incomplete = HashSet::new();
@@ -151,25 +185,25 @@ fn follow_random_choices(record: &mut OperationRecord) -> bool {
         if is_whole {
             *reply = RespValue::Integer(members.len() as i64);
             let args = [words("SREM"), vec![command.args[1].clone()], members].concat();
-            *command = Command::find(args).expect("a command");
+            *command = CellCommand::find(args).expect("a command");
         }
     }
     true
 }
 
 struct OrderSearch<'a> {
-    model: &'a mut Model,
-    cell: &'a Cell,
-    round: &'a Round,
+    model: &'a mut ModelServer,
+    cell: &'a KeyCell,
+    round: &'a RoundHistory,
     entries: &'a [SearchEntry],
     done: Vec<bool>,
     /// The writes so far, since the cell's creation.
     path: Vec<ModelStep>,
-    heard: Option<Messages>,
+    heard: Option<ChannelMessages>,
     /// The states from which no order continues. They are dear, and most searches need none, so
     /// they are kept only after the first failure.
     failed: Option<HashSet<(Vec<bool>, Vec<u8>)>>,
-    steps: usize,
+    steps_left: usize,
     has_fitted: Vec<bool>,
     /// Each has the index of its entry, and the number of operations before it.
     mismatches: Vec<(usize, usize, String)>,
@@ -177,7 +211,11 @@ struct OrderSearch<'a> {
 
 impl OrderSearch<'_> {
     /// Whether the remaining operations have an order. `sent` has the model's messages so far.
-    fn extend(&mut self, sent: &Messages, losses: &[PermittedLoss]) -> Result<bool, EarlyEnd> {
+    fn extend(
+        &mut self,
+        sent: &ChannelMessages,
+        losses: &[PermittedLoss],
+    ) -> Result<bool, EarlyEnd> {
         let before = losses.first().map_or(u64::MAX, |loss| loss.at);
         let open = (0..self.entries.len()).filter(|at| !self.done[*at]);
         let open: Vec<usize> = open.filter(|at| self.entries[*at].record.sent < before).collect();
@@ -206,7 +244,7 @@ impl OrderSearch<'_> {
         &mut self,
         open: &[usize],
         due: Option<usize>,
-        sent: &Messages,
+        sent: &ChannelMessages,
         losses: &[PermittedLoss],
     ) -> Result<bool, EarlyEnd> {
         let (entries, Some(due)) = (self.entries, due) else { return Ok(false) };
@@ -262,7 +300,7 @@ impl OrderSearch<'_> {
     fn extend_without(
         &mut self,
         done: &[usize],
-        sent: &Messages,
+        sent: &ChannelMessages,
         losses: &[PermittedLoss],
     ) -> Result<bool, EarlyEnd> {
         done.iter().for_each(|at| self.done[*at] = true);
@@ -272,12 +310,13 @@ impl OrderSearch<'_> {
     }
 
     /// Runs an operation on the model. If it fits, returns the messages up to its end.
-    fn try_entry(&mut self, at: usize, sent: &Messages) -> Result<Option<Messages>, EarlyEnd> {
-        self.steps += 1;
+    fn try_entry(
+        &mut self,
+        at: usize,
+        sent: &ChannelMessages,
+    ) -> Result<Option<ChannelMessages>, EarlyEnd> {
+        self.steps_left = self.steps_left.checked_sub(1).ok_or(EarlyEnd::TooManySteps)?;
         statistics::count("steps of the model");
-        if self.steps > STEPS_MAX {
-            return Err(EarlyEnd::TooManySteps);
-        }
         let SearchEntry { record, step, result, .. } = &self.entries[at];
         let (wanted, mut sent) = (self.model.run(&self.path, step), sent.clone());
         let mut mismatch =
@@ -303,12 +342,12 @@ impl OrderSearch<'_> {
         Ok(None)
     }
 
-    fn is_new_state(&mut self, last: &[usize], sent: &Messages) -> bool {
+    fn is_new_state(&mut self, last: &[usize], sent: &ChannelMessages) -> bool {
         let Some(failed) = &mut self.failed else { return true };
         let reads = self.cell.audit().into_iter().flat_map(|audit| audit.commands);
-        let audit = Operation {
+        let audit = CellOperation {
             db: self.cell.first_db(),
-            ..Operation::new(None, RequestForm::Exec, reads.collect())
+            ..CellOperation::new(None, RequestForm::Exec, reads.collect())
         };
         let state = self.model.run(&self.path, &ModelStep::new(audit, self.round.wall_ms));
         let mut state = crc32fast::hash(&replies::sort_key(&state)).to_le_bytes().to_vec();
@@ -345,7 +384,11 @@ fn is_failure(result: &RespValue) -> bool {
 }
 
 /// Describes a channel on which the subscriber has not heard what the model has sent so far.
-fn message_mismatch(sent: &Messages, heard: &Messages, is_end: bool) -> Option<String> {
+fn message_mismatch(
+    sent: &ChannelMessages,
+    heard: &ChannelMessages,
+    is_end: bool,
+) -> Option<String> {
     sent.keys().chain(heard.keys()).find_map(|channel| {
         let [sent, heard] =
             [sent, heard].map(|all| all.get(channel).map_or(&[][..], Vec::as_slice));

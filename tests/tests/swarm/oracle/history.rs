@@ -9,21 +9,23 @@ use eagle_resp::RespValue;
 use eagle_shard::spec::CommandFlags;
 
 use crate::{
-    Checked,
-    operation::{Operation, RequestForm},
-    replies::{self, Permit},
+    RuleResult,
+    operation::{CellOperation, RequestForm},
+    oracle::replies::{self, PermittedFailure},
 };
 
 /// An operation with its outcome.
 #[derive(Clone, Debug)]
 pub(crate) struct OperationRecord {
-    pub operation: Operation,
+    pub operation: CellOperation,
     /// Operations of one connection take effect in the order of their `sequence`.
     pub connection: Option<u32>,
     pub sequence: u32,
     /// It took effect between these two times.
     pub sent: u64,
     pub ended: u64,
+    /// When its client gave it up. It has probably not run later than that.
+    pub abandoned: u64,
     /// `None` if no reply arrived.
     pub result: Option<RespValue>,
     /// It may not have run at all.
@@ -39,7 +41,7 @@ pub(crate) struct OperationRecord {
 impl OperationRecord {
     /// An operation that is not part of a pipeline.
     pub(crate) fn single(
-        operation: Operation,
+        operation: CellOperation,
         (sent, ended): (u64, u64),
         result: RespValue,
     ) -> Self {
@@ -51,6 +53,7 @@ impl OperationRecord {
             sequence,
             sent,
             ended,
+            abandoned: u64::MAX,
             result,
             is_optional,
             ends_prefix,
@@ -72,24 +75,25 @@ pub(crate) struct PermittedLoss {
 }
 
 /// The messages of each channel.
-pub(crate) type Messages = BTreeMap<Vec<u8>, Vec<Vec<u8>>>;
+pub(crate) type ChannelMessages = BTreeMap<Vec<u8>, Vec<Vec<u8>>>;
 
 /// A period with faults, at whose end all is quiet and audited. The wall clock stands still in it.
 #[derive(Debug, Default)]
-pub(crate) struct Round {
+pub(crate) struct RoundHistory {
     pub wall_ms: u64,
-    pub permits: BTreeSet<Permit>,
+    pub permits: BTreeSet<PermittedFailure>,
     pub records: Vec<OperationRecord>,
     pub losses: Vec<PermittedLoss>,
     /// What a subscriber got, if one stayed connected.
-    pub heard: Option<Messages>,
+    pub heard: Option<ChannelMessages>,
     /// What was done to the servers, and when.
     pub trace: Vec<(u64, String)>,
 }
 
-impl Round {
+impl RoundHistory {
     pub(crate) fn may_disconnect(&self) -> bool {
-        self.permits.contains(&Permit::Outage) || self.permits.contains(&Permit::Disconnect)
+        self.permits.contains(&PermittedFailure::Outage)
+            || self.permits.contains(&PermittedFailure::Disconnect)
     }
 
     /// Removes the commands that were refused, which must have changed nothing.
@@ -98,7 +102,7 @@ impl Round {
     pub(crate) fn without_refusals(
         &self,
         mut record: OperationRecord,
-    ) -> Checked<Option<OperationRecord>> {
+    ) -> RuleResult<Option<OperationRecord>> {
         let Some(result) = &record.result else {
             return Ok((!record.operation.is_read).then_some(record));
         };
@@ -109,12 +113,12 @@ impl Round {
             let has_timed_out =
                 record.operation.may_block() && replies::parts(result) == [RespValue::Null];
             // A server that stops ends the wait too.
-            let may_end = record.was_unblocked || self.permits.contains(&Permit::Outage);
+            let may_end = record.was_unblocked || self.permits.contains(&PermittedFailure::Outage);
             if has_timed_out && record.operation.blocks_forever() && !may_end {
                 return Err(format!("a command does not block: {record}"));
             }
             // A timeout waits for no sync or replica, so it may show a removal that is then lost.
-            let may_be_early = self.permits.contains(&Permit::Outage)
+            let may_be_early = self.permits.contains(&PermittedFailure::Outage)
                 && !record.was_blocked
                 && !record.operation.commands[0].has_word("GROUP");
             if has_timed_out && may_be_early {
@@ -136,7 +140,7 @@ impl Round {
         }
         let has_written = commands.iter().any(|command| command.spec.writes());
         let is_damaged = matches!(refused, RespValue::Error(line) if line.starts_with(b"IOERR"));
-        if has_written && !(is_damaged && self.permits.contains(&Permit::Damage)) {
+        if has_written && !(is_damaged && self.permits.contains(&PermittedFailure::Damage)) {
             return Err(format!("a transaction ran in part: {}\n{record}", replies::show(refused)));
         }
         record.operation = record.operation.for_model().with_commands(commands);
@@ -154,7 +158,7 @@ impl fmt::Display for OperationRecord {
     }
 }
 
-impl fmt::Display for Round {
+impl fmt::Display for RoundHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "== round at {} ms, with {:?} {:?}", self.wall_ms, self.permits, self.losses)?;
         let traces = self.trace.iter().map(|(at, text)| ((*at, 0), format!("{at} {text}")));

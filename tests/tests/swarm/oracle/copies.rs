@@ -1,21 +1,22 @@
-//! Replicas, snapshots and backups must have the state that the primary had.
+//! Replicas, snapshots and copies of folders must have the state that the primary had.
 
-use std::{fs, process::Command, time::Duration};
+use std::{collections::BTreeSet, fs};
 
 use eagle_resp::RespValue;
 use eagle_tests::{clock::TestClock, cluster::text, process::eagledb_path};
 
 use crate::{
-    Checked,
-    connection::{Connection, wait_for},
-    deployment::{Deployment, NodeHost},
-    folders,
-    history::OperationRecord,
-    node::Node,
-    operation::{Operation, encode_all, words},
-    operators::{DOCUMENT_TAGS, DOCUMENTS},
+    RuleResult,
+    connection::{NodeConnection, wait_for},
+    deployment::{NodeHost, WorldServers},
+    events::{folders, operators::DOCUMENT_TAGS},
+    node::NodeProcess,
+    operation::{CellOperation, encode_all, words},
+    oracle::{
+        history::OperationRecord,
+        replies::{self, PermittedFailure},
+    },
     recipe::{CLUSTER, REPLICATED_CLUSTER, SINGLE},
-    replies::{self, Permit},
     statistics,
 };
 
@@ -23,15 +24,20 @@ use crate::{
 pub(crate) struct RoundAudits {
     pub wall_ms: u64,
     pub records: Vec<OperationRecord>,
+    /// Those of the cells that no later round uses.
+    pub final_records: Vec<OperationRecord>,
 }
 
 /// Whether snapshots and backups have what this audit reads. They have no users.
-fn is_saved(audit: &Operation) -> bool {
+pub(crate) fn is_saved(audit: &CellOperation) -> bool {
     !audit.commands[0].has_word("ACL")
 }
 
 /// Repeats an audit on a copy, and describes a difference.
-fn difference(connection: &mut Connection, audit: &OperationRecord) -> Option<String> {
+pub(crate) fn difference(
+    connection: &mut NodeConnection,
+    audit: &OperationRecord,
+) -> Option<String> {
     let (operation, wanted) = (&audit.operation, audit.result.as_ref().expect("a reply"));
     let Some(got) = connection.run(operation) else { return Some("no reply".into()) };
     match replies::first_refusal(&got) {
@@ -44,7 +50,7 @@ fn difference(connection: &mut Connection, audit: &OperationRecord) -> Option<St
 }
 
 /// Waits until each node that has a cell gives the same audits.
-pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &RoundAudits) -> Checked {
+pub(crate) fn check_replicas(it: &mut WorldServers<'_>, audits: &RoundAudits) -> RuleResult {
     let copies = match it.recipe.shape() {
         SINGLE => return Ok(()),
         CLUSTER => 1,
@@ -54,7 +60,7 @@ pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &RoundAudits) -> C
     let mut left = Vec::from_iter(&audits.records);
     wait_for(|| {
         it.supervise()?;
-        let open = |host: &NodeHost| Connection::open(host.node.port, it.recipe.protocol());
+        let open = |host: &NodeHost| NodeConnection::open(host.node.port, it.recipe.protocol());
         let Some(mut nodes) = it.hosts.iter().map(open).collect::<Option<Vec<_>>>() else {
             return Ok(Err("a replica differs: a node is down".into()));
         };
@@ -82,52 +88,79 @@ pub(crate) fn check_replicas(it: &mut Deployment<'_>, audits: &RoundAudits) -> C
     })
 }
 
-/// On each node, a search must count the same documents as a scan, and all nodes the same.
-pub(crate) fn check_documents(it: &mut Deployment<'_>) -> Checked {
-    if !it.recipe.has("documents") {
+/// All nodes must have the same keys, also outside the cells.
+pub(crate) fn check_keyspaces(it: &mut WorldServers<'_>) -> RuleResult {
+    // A listing may fail for a damaged key, and skewed clocks hide different ones.
+    if it.round.permits.contains(&PermittedFailure::Damage) || it.recipe.has("clock-skew") {
         return Ok(());
     }
-    let may_lack_index = !it.has_index
-        || it.recipe.has_any("flushes restore-snapshot restore-folder unsynced-power-loss");
-    let tags = Vec::from_iter((0..DOCUMENT_TAGS).map(|tag| format!("t{tag}")));
-    let searches = tags.iter().map(|tag| format!("FT.SEARCH docs @t:{{{tag}}} LIMIT 0 0"));
-    let reads = (0..DOCUMENTS).map(|nth| format!("HGET doc:{nth} t"));
-    let requests = Vec::from_iter(searches.chain(reads).map(|line| words(&line)));
-    let scan = |node: &Node| {
-        let replies = Connection::open(node.port, 2)
-            .and_then(|mut it| it.exchange(&encode_all(&requests), requests.len()));
-        let mut found = replies.ok_or("a node is down")?;
-        let documents = found.split_off(tags.len());
-        for (tag, found) in tags.iter().zip(found) {
-            let count = documents.iter().filter(|it| text(it) == *tag).count() as i64;
-            let is_missing = matches!(found, RespValue::Error(_)) && may_lack_index;
-            if !is_missing && replies::parts(&found) != [RespValue::Integer(count)] {
-                return Err(format!(
-                    "a search differs from a scan: {} instead of {count} on {}",
-                    replies::show(&found),
-                    node.name
-                ));
-            }
-        }
-        Ok(documents)
-    };
     wait_for(|| {
         it.supervise()?;
-        let scans: Checked<Vec<_>> = it.hosts.iter().map(|host| scan(&host.node)).collect();
-        let differ = |scans: Vec<_>| scans.windows(2).any(|pair| pair[0] != pair[1]);
-        Ok(scans.and_then(|scans| {
-            if differ(scans) { Err("a replica differs: in documents".into()) } else { Ok(()) }
+        let all: RuleResult<Vec<_>> =
+            it.hosts.iter().map(|host| read_keyspace(it, &host.node)).collect();
+        Ok(all.and_then(|all| {
+            let differs =
+                |pair: &[BTreeSet<_>]| pair[0].symmetric_difference(&pair[1]).next().cloned();
+            let difference = all.windows(2).find_map(differs).filter(|_| !it.recipe.is_cluster());
+            difference.map_or(Ok(()), |key| Err(format!("a replica differs: in {key:?}")))
         }))
     })
+}
+
+/// The keys of a node, with the tags of documents and the lengths of ballast. `SCAN` must find the
+/// same keys as `KEYS`, and a search the same number of documents.
+fn read_keyspace(
+    it: &WorldServers<'_>,
+    node: &NodeProcess,
+) -> RuleResult<BTreeSet<(String, String)>> {
+    let lost = || format!("a replica differs: {} is down", node.name);
+    let mut connection = NodeConnection::open(node.port, 2).ok_or_else(lost)?;
+    let names = |reply: &RespValue| BTreeSet::from_iter(replies::parts(reply).iter().map(text));
+    let keys = names(&connection.call("KEYS *").ok_or_else(lost)?);
+    let (mut scanned, mut cursor) = (BTreeSet::new(), None);
+    while cursor.as_deref() != Some("0") {
+        let line = format!("SCAN {} COUNT {}", cursor.unwrap_or("0".into()), keys.len() / 3 + 1);
+        let reply = connection.call(&line).ok_or_else(lost)?;
+        let [next, page] = replies::parts(&reply) else { return Err(lost()) };
+        scanned.extend(names(page));
+        cursor = Some(text(next));
+    }
+    if let Some(key) = keys.symmetric_difference(&scanned).next() {
+        return Err(format!("a scan differs from KEYS: in {key} on {}", node.name));
+    }
+    let read = |key: &String| match key {
+        _ if key.starts_with("doc:") => words(&format!("HGET {key} t")),
+        _ if key.contains("ballast") => words(&format!("STRLEN {key}")),
+        _ => words("PING"),
+    };
+    let reads = Vec::from_iter(keys.iter().map(read));
+    let values = connection.exchange(&encode_all(&reads), reads.len()).ok_or_else(lost)?;
+    let values = Vec::from_iter(values.iter().map(text));
+    let may_lack_index = !it.has_index
+        || it.recipe.has_any("flushes restore-snapshot restore-folder unsynced-power-loss");
+    for tag in (0..DOCUMENT_TAGS).filter(|_| it.recipe.has("documents")).map(|it| format!("t{it}"))
+    {
+        let found = connection.call(&format!("FT.SEARCH docs @t:{{{tag}}} LIMIT 0 0"));
+        let (found, count) =
+            (found.ok_or_else(lost)?, values.iter().filter(|it| **it == tag).count());
+        let is_missing = matches!(found, RespValue::Error(_)) && may_lack_index;
+        if !is_missing && replies::parts(&found) != [RespValue::Integer(count as i64)] {
+            let (found, name) = (replies::show(&found), &node.name);
+            return Err(format!(
+                "a search differs from a scan: {found} instead of {count} on {name}"
+            ));
+        }
+    }
+    Ok(keys.into_iter().zip(values).collect())
 }
 
 /// Audits a snapshot of the primary's volume. With a bad byte in it, the start or a read may fail,
 /// but no reply may be wrong.
 pub(crate) fn check_folder(
-    it: &mut Deployment<'_>,
-    spare: &mut Node,
+    it: &mut WorldServers<'_>,
+    spare: &mut NodeProcess,
     audits: &RoundAudits,
-) -> Checked {
+) -> RuleResult {
     let primary = it.primary();
     if !std::mem::take(&mut it.copies_folder) {
         return Ok(());
@@ -160,7 +193,11 @@ pub(crate) fn check_folder(
 }
 
 /// Starts a server on the files in the folder of `spare`, at a time of the wall clock.
-fn open_copy(it: &mut Deployment<'_>, spare: &mut Node, wall_ms: u64) -> Checked<Connection> {
+pub(crate) fn open_copy(
+    it: &mut WorldServers<'_>,
+    spare: &mut NodeProcess,
+    wall_ms: u64,
+) -> RuleResult<NodeConnection> {
     let pools = folders::pools_in(&spare.dir).len();
     let shards = if pools > 0 && it.rng.bool() { pools } else { it.rng.usize(1..4) };
     let dirs = if spare.dir.join("pools").exists() { "pool-dirs pools more" } else { "" };
@@ -174,10 +211,10 @@ fn open_copy(it: &mut Deployment<'_>, spare: &mut Node, wall_ms: u64) -> Checked
 
 /// Audits the snapshot of this round. Each audit is a read at some time while it was taken.
 pub(crate) fn audit_snapshot(
-    it: &mut Deployment<'_>,
-    spare: &mut Node,
+    it: &mut WorldServers<'_>,
+    spare: &mut NodeProcess,
     audits: &RoundAudits,
-) -> Checked<Vec<OperationRecord>> {
+) -> RuleResult<Vec<OperationRecord>> {
     let Some(interval) = it.snapshot.take() else { return Ok(Vec::new()) };
     spare.wipe();
     fs::rename(it.top.join("dump.rdb"), spare.dir.join("dump.rdb")).expect("a writable folder");
@@ -186,61 +223,14 @@ pub(crate) fn audit_snapshot(
     let records = operations.map(|operation| {
         let result = connection.run(&operation).ok_or("a server on a snapshot has ended")?;
         // Its parts may find their places in the order apart from each other.
-        Ok(OperationRecord::single(Operation { ends_audit: false, ..operation }, interval, result))
+        Ok(OperationRecord::single(
+            CellOperation { ends_audit: false, ..operation },
+            interval,
+            result,
+        ))
     });
     let records = records.collect();
     spare.kill();
     statistics::count("audited snapshots");
     records
-}
-
-pub(crate) fn await_backup(it: &mut Deployment<'_>) -> Checked {
-    // The backup records a time only together with a write.
-    let until_ms = it.clock.now_ms();
-    it.wait_until("the backup does not advance", |it| {
-        it.clock.advance(Duration::from_millis(1));
-        let primary = it.primary();
-        let uploaded = it.info(primary, "persistence", "eagle_backup_until_ms");
-        it.accepts_writes() && uploaded.and_then(|it| it.parse::<u64>().ok()) >= Some(until_ms)
-    })
-}
-
-/// Restores the backup to the ends of some rounds. `permits` are those of all rounds.
-pub(crate) fn check_backup(
-    it: &mut Deployment<'_>,
-    spare: &mut Node,
-    rounds: &[RoundAudits],
-    permits: &[Permit],
-) -> Checked {
-    await_backup(it)?;
-    let earlier = it.rng.usize(..rounds.len());
-    for audits in [&rounds[earlier], &rounds[rounds.len() - 1]] {
-        spare.wipe();
-        let mut restore = Command::new(eagledb_path());
-        restore.args(["backup", "restore", &it.backup_url()]).arg(&spare.dir);
-        // While the clock stands still, each snapshot advances the time of the backup a little.
-        restore.args(["--until", &(audits.wall_ms + 50).to_string()]).envs(it.clock.variables());
-        let output = restore.output().expect("the program exists");
-        let message = String::from_utf8_lossy(&output.stderr);
-        // A crash ends a timeline, and the time until the next one is not covered.
-        if output.status.code() == Some(1)
-            && message.contains("not cover")
-            && permits.contains(&Permit::Outage)
-            && audits.wall_ms < rounds[rounds.len() - 1].wall_ms
-        {
-            statistics::count("times that no backup covers");
-            continue;
-        }
-        if !output.status.success() {
-            return Err(format!("a restore has failed: {message}"));
-        }
-        let mut connection = open_copy(it, spare, audits.wall_ms)?;
-        let mut saved = audits.records.iter().filter(|audit| is_saved(&audit.operation));
-        if let Some(difference) = saved.find_map(|audit| difference(&mut connection, audit)) {
-            return Err(format!("a restore differs: {difference}\nat {} ms", audits.wall_ms));
-        }
-        spare.kill();
-        statistics::count("audited restores");
-    }
-    Ok(())
 }

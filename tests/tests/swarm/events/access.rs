@@ -1,0 +1,104 @@
+//! Changes of users, passwords and secrets, which must take effect with their reply.
+
+use eagle_tests::cluster::text;
+
+use crate::{
+    RuleResult,
+    connection::PASSWORD,
+    deployment::WorldServers,
+    events::faults::{self, EventOverlap, RoundEvent, during_burst, event},
+    operation::{encode_all, words},
+    oracle::replies::{
+        self,
+        PermittedFailure::{Disconnect, NoRights, Outage},
+    },
+    recipe::{ALL, CLUSTERS, GROUP},
+};
+
+pub(crate) const ACCESS_EVENTS: &[RoundEvent] = &[
+    event("lost-rights", ALL, EventOverlap::Any, &[NoRights], |it| {
+        it.undo.push("ACL SETUSER app +@all".into());
+        during_burst(it, &["ACL SETUSER app -@write", "ACL SETUSER app +@all"])?;
+        revoke_key(it)
+    }),
+    event("deleted-user", ALL, EventOverlap::Any, &[NoRights, Disconnect], |it| {
+        let creation = format!("ACL SETUSER app on >{PASSWORD} ~* &* +@all");
+        it.undo.push(creation.clone());
+        during_burst(it, &["ACL DELUSER app", &creation])
+    }),
+    event("password-change", GROUP | CLUSTERS, EventOverlap::Any, &[], change_password),
+    event("secret-change", GROUP | CLUSTERS, EventOverlap::First, &[], change_secret),
+];
+
+/// A read that is still waiting when its user loses the key does not get a later write.
+fn revoke_key(it: &mut WorldServers<'_>) -> RuleResult {
+    let (primary, Some(locked)) = (it.primary(), it.live_keys.first().cloned()) else {
+        return Ok(());
+    };
+    let (tag, later) = (locked.split_inclusive('}').rev().nth(1), it.rng.u32(..).to_string());
+    let key = format!("{}visitor", tag.unwrap_or_default());
+    let is_created = it.succeeds(primary, "ACL SETUSER visitor on nopass allkeys +@all");
+    let connection = it.connect(primary, 2).filter(|_| is_created);
+    let Some(mut visitor) = connection else { return Ok(()) };
+    if visitor.call("AUTH visitor any").as_ref().map(text).as_deref() != Some("OK") {
+        return Ok(());
+    }
+    faults::hold_locks(it);
+    let reads = [format!("TYPE {locked}"), format!("GET {key}"), format!("MGET {key} {locked}")];
+    visitor.exchange(&encode_all(&reads.map(|line| words(&line))), 0);
+    it.await_burst();
+    if it.succeeds(primary, "ACL SETUSER visitor resetkeys") {
+        it.ask(primary, &format!("SET {key} {later}"));
+    }
+    let replies = visitor.exchange(&[], 3).unwrap_or_default();
+    match replies.iter().flat_map(replies::parts).any(|reply| text(reply) == later) {
+        true => Err(format!("a revoked permission works: {key} on n{primary}")),
+        false => Ok(()),
+    }
+}
+
+/// Once a password is revoked, a login with it neither writes nor reads a later write. It ends when
+/// its node has caught up.
+fn change_password(it: &mut WorldServers<'_>) -> RuleResult {
+    if it.recipe.is_cluster() && !it.recipe.has("shared-users") {
+        return Ok(());
+    }
+    let (old, later) = (format!("p{}", it.rng.u32(..)), it.rng.u32(..).to_string());
+    let (user, revocation) = match it.recipe.has("password") && it.rng.bool() {
+        true => ("default", format!("CONFIG SET requirepass {PASSWORD}")),
+        false => ("guest", "ACL SETUSER guest resetpass".into()),
+    };
+    let [first, second] = [(); 2].map(|()| it.victim());
+    if !it.succeeds(first, &format!("ACL SETUSER {user} on >{old} ~* +@all")) {
+        return Ok(());
+    }
+    if it.round.permits.contains(&Outage) {
+        faults::cut_off(it);
+    }
+    if !it.succeeds(second, &revocation) {
+        return Ok(());
+    }
+    it.all().for_each(|index| drop(it.ask(index, &format!("SET guest {later}"))));
+    for index in it.all() {
+        let Some(mut guest) = it.connect(index, 2) else { continue };
+        let lines = [&format!("AUTH {user} {old}"), "GET guest", "SET guest 1"];
+        let replies = lines.map(|line| guest.call(line).as_ref().map(text).unwrap_or_default());
+        if replies[0] == "OK" && (replies[1] == later || replies[2] == "OK") {
+            return Err(format!("a revoked password works: {replies:?} on n{index}"));
+        }
+        it.revoked.extend((replies[0] == "OK").then_some(guest));
+    }
+    Ok(())
+}
+
+fn change_secret(it: &mut WorldServers<'_>) -> RuleResult {
+    let line = format!("cluster-secret s{}", it.rng.u32(..));
+    if !it.succeeds(0, &format!("CONFIG SET {line}")) {
+        return Ok(());
+    }
+    it.added_config.push(line.clone());
+    it.all().try_for_each(|index| {
+        it.await_burst();
+        it.insist(index, &format!("CONFIG SET {line}"))
+    })
+}

@@ -1,0 +1,15 @@
+//! The rules that each world must keep.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `history`, `replies` | what the clients have seen, and what of it is compared |
+//! | `search`, `model` | finds a serial order for each cell |
+//! | `copies`, `backups`, `subscribers` | the rules for replicas, snapshots, backups and listeners |
+
+pub(crate) mod backups;
+pub(crate) mod copies;
+pub(crate) mod history;
+pub(crate) mod model;
+pub(crate) mod replies;
+pub(crate) mod search;
+pub(crate) mod subscribers;
