@@ -97,17 +97,14 @@ command -v git >/dev/null 2>&1 || build_packages+=(git)
 need_cargo() {
   command -v cargo >/dev/null 2>&1 || PATH=$HOME/.cargo/bin:$PATH
   command -v cargo >/dev/null 2>&1 ||
-    fail "cargo is missing: install Rust 1.90 or newer (https://rustup.rs says how) and start this script again"
+    fail "cargo is missing: install Rust 1.100 or newer (https://rustup.rs says how) and start this script again"
 }
 
 # copy_compiled_dependencies FROM TO: what cargo has built of others' crates, in a profile's folder.
 copy_compiled_dependencies() {
-  local part
-  for part in .fingerprint build deps; do
-    mkdir -p "$2/$part"
-    find "$1/$part" -mindepth 1 -maxdepth 1 ! -name 'eagle*' ! -name 'libeagle*' \
-      -exec cp -a --reflink=auto -t "$2/$part" {} +
-  done
+  mkdir -p "$2/build"
+  find "$1/build" -mindepth 1 -maxdepth 1 ! -name 'eagle*' \
+    -exec cp -a --reflink=auto -t "$2/build" {} +
 }
 
 # Builds $CARGO_TARGET_DIR/release/eagle-node.

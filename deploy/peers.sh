@@ -10,6 +10,7 @@
 #   EAGLE_PYTHON        a Python that has redis-py, applications that use it, and Kubernetes schemas
 #   EAGLE_SEAWEEDFS     with --long, SeaweedFS, an S3 server for backups
 #   EAGLE_NODE_MODULES  a node_modules folder that has ioredis, node-redis and applications that use them
+#   PATH                with Node.js 26, unless it has that already
 #   EAGLE_PROMETHEUS    a folder that has Debian's prometheus and promtool, unpacked
 #   EAGLE_CHROMIUM      a Chromium for the status page
 #   EAGLE_ACTIONLINT    actionlint, which checks the workflow
@@ -34,26 +35,13 @@ install_packages redis-server redis-tools procps curl strace groff-base libsecco
 command -v chromium >/dev/null 2>&1 || install_packages chromium
 command -v python3 >/dev/null 2>&1 && python3 -c 'import ensurepip, venv' 2>/dev/null ||
   install_packages python3 python3-pip python3-venv
-command -v node >/dev/null 2>&1 || install_packages nodejs
-command -v npm >/dev/null 2>&1 || install_packages npm
 
 venv=$CARGO_TARGET_DIR/venv
 if ! "$venv/bin/python" -c 'import redis, celery, rq, kubernetes_validate' 2>/dev/null; then
   say "installing redis-py, Celery, RQ and kubernetes-validate under $venv"
   python3 -m venv --clear "$venv"
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check 'redis==8.1.0' 'celery[redis]==5.7.0' 'rq==3.1.0' \
+  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check 'redis==8.2.1' 'celery[redis]==5.7.0' 'rq==3.1.0' \
     'kubernetes-validate==1.37.0' >&2
-fi
-
-npm=$CARGO_TARGET_DIR/npm
-# node-redis 6 needs a newer Node than Debian 12 has.
-modules=(ioredis@5.11.1 redis@5.12.5 redlock@4.2.0 bullmq@6.7.12 redis-om@0.4.7
-  socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0)
-if ! (cd "$npm/node_modules" && ls -d "${modules[@]%@*}") >/dev/null 2>&1; then
-  say "installing ${modules[*]%@*} under $npm"
-  mkdir -p "$npm"
-  # In one go: npm removes the packages that it is not asked for.
-  npm install --silent --no-audit --no-fund --no-save --prefix "$npm" "${modules[@]}" >&2
 fi
 
 found() { printf 'export %s=%q\n' "$1" "$2"; }
@@ -78,6 +66,25 @@ unpack_package() {
     fail "could not fetch the Debian package $1"
   mv "$2.new" "$2"
 }
+
+npm=$CARGO_TARGET_DIR/npm
+# Debian 12 has Node.js 18. Only two programs of conda-forge's prefix go on the PATH, since the
+# others would hide the system's.
+if ! node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' 2>/dev/null; then
+  conda_program NODE nodejs 26 node >/dev/null
+  mkdir -p "$npm/bin" && ln -sf -t "$npm/bin" "$CARGO_TARGET_DIR"/oracles/nodejs-26/bin/{node,npm}
+  PATH=$npm/bin:$PATH
+  found PATH "$PATH"
+fi
+modules=(ioredis@6.2.0 redis@6.4.0 redlock@4.2.0 bullmq@6.9.14 redis-om@0.4.7
+  socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0)
+if [ "$(cat "$npm/installed" 2>/dev/null)" != "${modules[*]}" ]; then
+  say "installing ${modules[*]%@*} under $npm"
+  mkdir -p "$npm"
+  # In one go: npm removes the packages that it is not asked for.
+  npm install --silent --no-audit --no-fund --no-save --prefix "$npm" "${modules[@]}" >&2
+  echo "${modules[*]}" >"$npm/installed"
+fi
 
 conda_program EAGLE_REDIS8_BIN redis-server 8.8.0
 conda_program EAGLE_VALKEY9_BIN valkey-server 9.1.0

@@ -98,10 +98,9 @@ run_part() (
       install_packages "${build_packages[@]}"
       need_cargo
       # Otherwise cargo installs what it has built from another commit.
-      rm -rf "$CARGO_TARGET_DIR"/cargo-install/release/.fingerprint/eagle-*
+      rm -rf "$CARGO_TARGET_DIR"/cargo-install/release/build/eagle-*
       cd "$work"
-      LIBS=-U_GNU_SOURCE RUSTFLAGS=-Cforce-unwind-tables=yes \
-        cargo install --locked --git "file://$top" --rev "${id%%-*}" \
+      LIBS=-U_GNU_SOURCE cargo install --locked --git "file://$top" --rev "${id%%-*}" \
         --root "$work" --target-dir "$CARGO_TARGET_DIR/cargo-install" eagle-node
       check_serves bin/eagle-node
       ;;

@@ -31,7 +31,7 @@ jobs:
       IS_LONG: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     container:
       # The tests compare with Debian 12's Redis. The version of Rust fixes the set of lints.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # They also use io_uring, network namespaces and mounts.
       options: --privileged --init --ulimit memlock=-1
     steps:
@@ -77,7 +77,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     # The binary needs the glibc of the system that builds it, so this is not the runner's newer one.
-    container: rust:1.90-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

@@ -180,7 +180,7 @@ impl RequestList {
         let (array, bulk) = (format!("*{MSET_KEYS}\r\n"), format!("${value_bytes}\r\n"));
         let length = array.len() + MSET_KEYS * (bulk.len() + value_bytes + 2);
         let mut requests = Self::new(ExpectedReply::Fixed { length, head: (array + &bulk).into() });
-        for ten in keys.chunks_exact(MSET_KEYS) {
+        for ten in keys.as_chunks::<MSET_KEYS>().0 {
             let names: Vec<Vec<u8>> = ten.iter().map(|number| key("key", *number)).collect();
             let mut arguments: Vec<&[u8]> = vec![b"MGET"];
             arguments.extend(names.iter().map(Vec::as_slice));
@@ -200,7 +200,7 @@ impl RequestList {
     pub(crate) fn mset(keys: &[u32], value_bytes: usize) -> Self {
         let mut requests = Self::new(ExpectedReply::simple("OK"));
         let value = vec![b'x'; value_bytes];
-        for ten in keys.chunks_exact(MSET_KEYS) {
+        for ten in keys.as_chunks::<MSET_KEYS>().0 {
             let names: Vec<Vec<u8>> = ten.iter().map(|number| key("key", *number)).collect();
             let mut arguments: Vec<&[u8]> = vec![b"MSET"];
             names.iter().for_each(|name| arguments.extend([name.as_slice(), &value]));

@@ -2,7 +2,7 @@
 #   docker build --file deploy/docker/Dockerfile --tag eagledb .
 #   docker run --detach --publish 127.0.0.1:6379:6379 --volume eagledb:/data eagledb
 # It uses no feature of BuildKit, which the Docker of Debian and Ubuntu does not use by default.
-FROM docker.io/library/rust:1.90-slim-bookworm AS build
+FROM docker.io/library/rust:1.100-slim-bookworm AS build
 # The build script of glommio fails without git, although it fetches nothing.
 RUN apt-get update \
   && apt-get install --yes --no-install-recommends build-essential git pkg-config libhwloc-dev libudev-dev \

@@ -213,11 +213,10 @@ impl LogSyncState {
 
     /// Shortens the run that was opened last, possibly to a single extent.
     pub(crate) fn shorten_run(&mut self, head: u32, run_len: u32) {
-        if self.unsynced_runs.back().is_some_and(|last| last.head == head) {
-            let last = self.unsynced_runs.pop_back().expect("there is one");
-            if run_len > 1 {
-                self.unsynced_runs.push_back(UnsyncedRun { run_len, ..last });
-            }
+        if let Some(last) = self.unsynced_runs.pop_back_if(|last| last.head == head)
+            && run_len > 1
+        {
+            self.unsynced_runs.push_back(UnsyncedRun { run_len, ..last });
         }
     }
 

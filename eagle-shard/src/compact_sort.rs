@@ -39,8 +39,8 @@ impl<T> CompactSort<T> for [T] {
 fn sort_indexes(
     len: usize,
     compare: &mut dyn FnMut(usize, usize) -> Ordering,
-) -> SmallVec<[usize; 16]> {
-    let mut order: SmallVec<_> = (0..len).collect();
+) -> SmallVec<usize, 16> {
+    let mut order: SmallVec<_, _> = (0..len).collect();
     order.sort_by(|a, b| compare(*a, *b));
     order
 }

@@ -142,11 +142,10 @@ fn tag_or_key(key: &[u8]) -> &[u8] {
 #[inline]
 pub fn crc16(bytes: &[u8]) -> u16 {
     let mut crc = 0;
-    let mut chunks = bytes.chunks_exact(8);
-    for chunk in &mut chunks {
+    let (chunks, mut rest) = bytes.as_chunks::<8>();
+    for chunk in chunks {
         crc = step::<8>(crc, chunk);
     }
-    let mut rest = chunks.remainder();
     if rest.len() >= 4 {
         crc = step::<4>(crc, &rest[..4]);
         rest = &rest[4..];

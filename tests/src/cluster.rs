@@ -41,7 +41,6 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// # Panics
 /// If `EAGLE_SEED` is not a number.
 #[must_use]
-#[expect(clippy::print_stdout, reason = "a failed test shows its seed")]
 pub fn fault_seed(usual: u64) -> u64 {
     let seed = match std::env::var("EAGLE_SEED") {
         Ok(seed) => seed.parse().expect("EAGLE_SEED is a number"),

@@ -329,7 +329,6 @@ fn is_stopped(pid: &str) -> bool {
 }
 
 impl Drop for ServerProcess {
-    #[expect(clippy::print_stderr, reason = "a failed test shows what its servers have logged")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = self.log();
@@ -376,7 +375,8 @@ pub fn eagledb_path() -> PathBuf {
     }
     let test = std::env::current_exe().expect("a test knows its file");
     // Cargo gives `CARGO_BIN_EXE_*` to the test programs, but not to this library.
-    test.ancestors().nth(2).expect("a test is in PROFILE/deps").join("eagle-node-tested")
+    let profile = test.ancestors().nth(5).expect("a test is in PROFILE/build/PACKAGE/HASH/out");
+    profile.join("eagle-node-tested")
 }
 
 /// The program of the previous release: `EAGLE_PREVIOUS_BIN`.
@@ -420,7 +420,6 @@ fn ping(port: u16, password: Option<&str>) -> io::Result<()> {
     if is_ready { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
 }
 
-#[expect(clippy::print_stderr, reason = "the test output shows why a server did not start")]
 fn eprintln_log(binary: &Path, log: &str) {
     eprintln!("{} ended at start:\n{log}", binary.display());
 }

@@ -168,8 +168,11 @@ impl PmemState {
         after_power_loss.resize(pool.len(), 0);
         let survival_rate = rng.u8(0..=4);
         let mut survive = |target: &mut [u8], bytes: &[u8]| {
-            for (word, new) in
-                target.chunks_exact_mut(WORD_BYTES).zip(bytes.chunks_exact(WORD_BYTES))
+            for (word, new) in target
+                .as_chunks_mut::<WORD_BYTES>()
+                .0
+                .iter_mut()
+                .zip(bytes.as_chunks::<WORD_BYTES>().0)
             {
                 if word != new && rng.u8(0..4) < survival_rate {
                     word.copy_from_slice(new);

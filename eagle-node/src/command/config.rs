@@ -81,7 +81,8 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     if !args.len().is_multiple_of(2) {
         return Err(Error::Syntax);
     }
-    let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+    let pairs: Vec<(&[u8], &[u8])> =
+        args.as_chunks::<2>().0.iter().map(|pair| (pair[0], pair[1])).collect();
     let unavailable = pairs.iter().find_map(|pair| {
         unavailable_change(core, *pair).or_else(|| unconfirmed_change(core, call, *pair))
     });

@@ -314,7 +314,9 @@ fn parse_output_limits(text: &[u8]) -> Result<Vec<(OutputClass, OutputLimit)>, D
         return Err(DirectiveError::LimitArgCount);
     }
     words
-        .chunks_exact(4)
+        .as_chunks::<4>()
+        .0
+        .iter()
         .map(|words| {
             let class = match words[0].to_ascii_lowercase().as_slice() {
                 b"normal" => OutputClass::Normal,

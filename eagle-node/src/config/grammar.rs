@@ -248,7 +248,7 @@ fn parse_save_points(words: &[&str]) -> Result<String, DirectiveError> {
         number(&pair[0]).is_some_and(|seconds| seconds >= 1)
             && number(&pair[1]).is_some_and(|changes| changes >= 0)
     };
-    if words.len().is_multiple_of(2) && words.chunks_exact(2).all(is_valid) {
+    if words.len().is_multiple_of(2) && words.as_chunks::<2>().0.iter().all(|pair| is_valid(pair)) {
         Ok(words.join(" "))
     } else {
         Err(DirectiveError::CustomSyntax("Invalid save parameters"))

@@ -344,12 +344,12 @@ impl Core {
     /// Prefetches the records of up to one batch of keys: first all buckets, then the index
     /// entries, then the records, so that the cache misses overlap.
     pub(crate) fn prefetch(&self, keys: impl Iterator<Item = (DbId, HashedKey)>) {
-        let mut located = SmallVec::<[_; BATCH_MAX]>::new();
+        let mut located = SmallVec::<_, BATCH_MAX>::new();
         keys.for_each(|(db, key)| located.push((db, self.engine.shard.prefetch_bucket(db, key))));
         for (db, at) in &located {
             self.engine.shard.prefetch_entries(*db, *at);
         }
-        let mut others = SmallVec::<[_; BATCH_MAX]>::new();
+        let mut others = SmallVec::<_, BATCH_MAX>::new();
         let entries = located.iter().filter_map(|it| self.engine.shard.prefetch_record(it.0, it.1));
         entries.for_each(|entry| others.push(entry));
         self.engine.shard.prefetch_patches(&others);

@@ -280,8 +280,7 @@ impl Core {
             LockStage::Initial | LockStage::Partial | LockStage::Alone(_) => {
                 let is_missing =
                     |nth: &usize| responses.get(*nth).is_none_or(|it| it == WOULD_BLOCK);
-                let missing: SmallVec<[_; 8]> =
-                    (0..locks.shards.len()).filter(is_missing).collect();
+                let missing: SmallVec<_, 8> = (0..locks.shards.len()).filter(is_missing).collect();
                 responses.resize(locks.shards.len(), Vec::new());
                 let fan_out = &mut self.ongoing.fan_outs[index as usize];
                 (fan_out.responses, fan_out.pending_responses) = (responses, missing.len() as u32);
@@ -399,7 +398,7 @@ impl Core {
     /// Unlocks keys on one shard.
     fn unlock_shard(&mut self, locks: &LockedKeys, nth: usize, conn: ConnId) {
         let ((to, keys), seed) = (&locks.shards[nth], self.hash_seed);
-        let hashes: SmallVec<[_; 8]> =
+        let hashes: SmallVec<_, 8> =
             keys.as_args().iter().map(|key| KeyHash::of(seed, key).raw().to_ne_bytes()).collect();
         self.send_unlock(*to, conn, locks, hashes.as_flattened());
     }

@@ -127,7 +127,7 @@ impl Histogram {
     /// Power-of-two bounds in nanoseconds, each with the number of samples below it.
     pub fn cumulative_buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         let mut seen = self.counts[0];
-        let octaves = self.counts[1..BUCKETS - 1].chunks_exact(STEPS);
+        let octaves = self.counts[1..BUCKETS - 1].as_chunks::<STEPS>().0.iter();
         let above = octaves.enumerate().map(move |(octave, counts)| {
             seen += counts.iter().sum::<u64>();
             (1 << (FLOOR_BITS as usize + octave + 1), seen)

@@ -47,7 +47,7 @@ use crate::{
 };
 
 /// Hashes of keys.
-pub(crate) type KeyHashes = SmallVec<[u64; 8]>;
+pub(crate) type KeyHashes = SmallVec<u64, 8>;
 
 /// Takes the hash of a key as it is, which is seeded and well distributed.
 #[derive(Default)]

@@ -81,7 +81,7 @@ impl Write for LineSender<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let max = QUEUED_LINES_MAX / if self.kind == LineKind::Ordinary { 2 } else { 1 };
         let reserve = |queued| (queued < max).then_some(queued + 1);
-        if QUEUED_LINES.fetch_update(Ordering::AcqRel, Ordering::Acquire, reserve).is_ok() {
+        if QUEUED_LINES.try_update(Ordering::AcqRel, Ordering::Acquire, reserve).is_ok() {
             let mut entry = String::from(char::from(self.kind as u8));
             let bytes_max = if self.queue.is_json { usize::MAX } else { TEXT_LINE_BYTES_MAX };
             push_escaped(&mut entry, &String::from_utf8_lossy(line), bytes_max);

@@ -114,7 +114,7 @@ impl ClientMemory {
     pub fn claim_eviction(&self, bytes: u64, limit: u64) -> bool {
         let limit = limit.saturating_sub(self.shared_bytes());
         let less = |sum: u64| (sum >= limit).then(|| sum.saturating_sub(bytes));
-        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 }
 

@@ -53,9 +53,7 @@ impl ClientPermits {
             PermitKind::SentinelReserve => self.scaled(SENTINEL_RESERVE, config),
         };
         let increment = |used: usize| (used < limit).then_some(used + 1);
-        self.used[kind as usize]
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
-            .is_ok()
+        self.used[kind as usize].try_update(Ordering::Relaxed, Ordering::Relaxed, increment).is_ok()
     }
 
     /// How many unidentified connections a core may have.

@@ -83,7 +83,7 @@ pub struct ClientPause(AtomicU64);
 impl ClientPause {
     /// Starts a pause, or extends and widens the one that has not ended.
     pub(crate) fn extend(&self, covers_all: bool, until_us: u64, now_us: u64) {
-        _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |bits| {
+        _ = self.0.try_update(Ordering::SeqCst, Ordering::SeqCst, |bits| {
             let bits = if bits >> 1 > now_us { bits } else { 0 };
             Some(until_us.clamp(bits >> 1, u64::MAX >> 1) << 1 | bits & 1 | u64::from(covers_all))
         });

@@ -90,7 +90,6 @@ impl<E: Display> From<E> for ToolError {
 }
 
 /// Does what the arguments of the process ask for.
-#[must_use]
 pub fn run() -> ExitCode {
     file_modes::make_new_files_private();
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());

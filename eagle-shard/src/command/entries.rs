@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// A copy of a member or list item. Most are short, and need no allocation.
-pub(super) type OwnedItem = smallvec::SmallVec<[u8; 24]>;
+pub(super) type OwnedItem = smallvec::SmallVec<u8, 24>;
 
 const COUNT_RANGE: Error = Error::Message(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",

@@ -240,7 +240,7 @@ fn prefetch_keys(
     keys: &[HashedKey],
     prefetch_record: impl Fn(LookupHint),
 ) {
-    let mut hints = SmallVec::<[LookupHint; PREFETCH_BATCH]>::new();
+    let mut hints = SmallVec::<LookupHint, PREFETCH_BATCH>::new();
     for key in keys {
         hints.push(shard.prefetch_bucket(db, *key));
     }
@@ -272,7 +272,7 @@ fn for_each_key<'a>(
     }
     let (mut first_key_hash, mut next) = (first_key_hash, 1);
     while next < args.len() {
-        let (first, mut batch) = (next, SmallVec::<[HashedKey; PREFETCH_BATCH]>::new());
+        let (first, mut batch) = (next, SmallVec::<HashedKey, PREFETCH_BATCH>::new());
         while next < args.len() && batch.len() < PREFETCH_BATCH {
             batch.push(first_key_hash.take().unwrap_or_else(|| shard.key(&args[next]).hashed));
             next += step;

@@ -174,7 +174,7 @@ impl DirectorySet {
     fn halve(&mut self, root: usize) -> bool {
         let directory = &mut self.directories[root];
         let cells = &mut self.cells[directory.cells()];
-        if directory.depth == 0 || cells.chunks_exact(2).any(|pair| pair[0] != pair[1]) {
+        if directory.depth == 0 || cells.as_chunks().0.iter().any(|[even, odd]| even != odd) {
             return false;
         }
         let half = cells.len() / 2;

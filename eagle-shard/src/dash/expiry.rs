@@ -111,7 +111,7 @@ impl Dash {
         let Some(segment) = self.segments.get_mut(segment.0 as usize) else {
             return;
         };
-        let due: SmallVec<[usize; BUCKETS_MAX]> = segment.due_buckets(now_ms).collect();
+        let due: SmallVec<usize, BUCKETS_MAX> = segment.due_buckets(now_ms).collect();
         for at in due {
             let entries = segment.buckets()[at].entries().filter(|entry| entry.has_expiry());
             segment.expiry_bounds.by_bucket[at] =

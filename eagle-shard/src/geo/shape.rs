@@ -220,7 +220,7 @@ impl SearchArea {
     }
 }
 
-type ScoreRanges = smallvec::SmallVec<[Range<f64>; 8]>;
+type ScoreRanges = smallvec::SmallVec<Range<f64>, 8>;
 
 /// A box around a shape. It may cross the date line.
 struct EnclosingBox {

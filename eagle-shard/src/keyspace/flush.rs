@@ -192,7 +192,7 @@ impl Shard {
     pub fn flush_all(&mut self) -> Result<(), Error> {
         let used = self.databases.len() as u16;
         let databases = (0..used).map(DbId).filter(|db| self.len(*db) > 0);
-        let databases: SmallVec<[DbId; 16]> = databases.collect();
+        let databases: SmallVec<DbId, 16> = databases.collect();
         let bytes = databases.len() * FLUSH_BYTES;
         self.reserve_tombstones(RecordSizes::contiguous(bytes))?;
         self.log.begin_group(bytes);
@@ -299,7 +299,7 @@ impl Shard {
                 Some(LazyFreeItem::RecordOffsets(chunks)) => {
                     let rest = chunks.len().saturating_sub(units - done);
                     done += chunks.len() - rest;
-                    let last: SmallVec<[u64; 64]> = chunks.drain(rest..).collect();
+                    let last: SmallVec<u64, 64> = chunks.drain(rest..).collect();
                     for raw in last.into_iter().filter(|raw| *raw != 0) {
                         self.mark_dead_lazily(PoolOffset::from_raw(raw));
                     }

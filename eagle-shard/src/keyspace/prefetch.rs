@@ -22,7 +22,7 @@ pub(crate) struct PrefetchIter<'l, I: Iterator, F> {
     log: &'l Log,
     items: I,
     offset_of: F,
-    batch: SmallVec<[I::Item; BATCH_LEN_MAX]>,
+    batch: SmallVec<I::Item, BATCH_LEN_MAX>,
     next: usize,
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn scan_prefetched(
     cursor: DashCursor,
     mut emit: impl FnMut(IndexEntry),
 ) -> DashCursor {
-    let mut entries = SmallVec::<[IndexEntry; 4 * BATCH_LEN_MAX]>::new();
+    let mut entries = SmallVec::<IndexEntry, { 4 * BATCH_LEN_MAX }>::new();
     let next = table.scan(cursor, |entry, _| {
         log.prefetch(offset_of(entry));
         entries.push(entry);

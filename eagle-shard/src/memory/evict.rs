@@ -152,7 +152,7 @@ impl EvictionConfig {
 }
 
 /// The keys of a bucket, or of a *segment* (a group of buckets) if few are evictable.
-type SampledKeys = SmallVec<[(EntryPos, IndexEntry); 32]>;
+type SampledKeys = SmallVec<(EntryPos, IndexEntry), 32>;
 
 /// A key in the eviction pool.
 #[derive(Clone, Copy, Debug)]
@@ -320,7 +320,7 @@ impl Shard {
         });
         let last = enough.unwrap_or(last);
         let (Reverse(coldness), ..) = seen[last];
-        let mut votes = SmallVec::<[(ExtentId, u64, Reverse<u64>); 64]>::new();
+        let mut votes = SmallVec::<(ExtentId, u64, Reverse<u64>), 64>::new();
         for &(_, sequence, offset, bytes) in &seen[..=last] {
             let is_exempt = |record: Record<'_>| self.is_exempt_from_eviction(record.key());
             if has_exempt && self.log.try_read(offset).is_some_and(is_exempt) {

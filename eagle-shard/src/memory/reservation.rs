@@ -32,7 +32,7 @@ impl MemoryCounter {
     #[must_use]
     pub fn try_reserve(&self, bytes: usize, limit: usize) -> Option<MemoryReservation> {
         let add = |sum: usize| sum.checked_add(bytes).filter(|sum| *sum <= limit);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(MemoryReservation { counter: self.clone(), owner: None, bytes })
     }
 

@@ -162,7 +162,7 @@ struct MoveCandidate {
 #[derive(Default)]
 struct WalkBatch {
     /// Records that may be live.
-    candidates: SmallVec<[MoveCandidate; RECORDS_PER_PREFETCH_BATCH]>,
+    candidates: SmallVec<MoveCandidate, RECORDS_PER_PREFETCH_BATCH>,
     /// Records examined.
     records: usize,
     /// Dead bytes after the last candidate.

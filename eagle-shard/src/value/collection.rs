@@ -596,7 +596,7 @@ fn pack<'p>(
 ) -> bool {
     // With a slice, the code below is compiled once, and not for each caller's iterator.
     let count_max = limits.entries_max.max(limits.integers_max);
-    let entries: smallvec::SmallVec<[_; 16]> = entries.take(count_max.saturating_add(1)).collect();
+    let entries: smallvec::SmallVec<_, 16> = entries.take(count_max.saturating_add(1)).collect();
     entries.len() <= count_max && pack_slice(editor, type_info, (limits, is_long), &entries)
 }
 

@@ -394,7 +394,7 @@ impl ElementTable {
     ) {
         let mut rng = fastrand::Rng::with_seed(self.random_state.get());
         let mut seen = ahash::AHashSet::with_capacity(count);
-        let mut batch = smallvec::SmallVec::<[IndexEntry; PREFETCH_DISTANCE]>::new();
+        let mut batch = smallvec::SmallVec::<IndexEntry, PREFETCH_DISTANCE>::new();
         while seen.len() < count {
             for _ in 0..PREFETCH_DISTANCE.min(count - seen.len()) {
                 let entry = self.random_entry(&mut rng);
@@ -583,7 +583,7 @@ impl ElementTable {
                 let element = ElementRef::read(log, *source);
                 let field = element.key();
                 if element.tag() == SHARED_RECORD_TAG {
-                    let member = shared::Payload::from_slice(field);
+                    let member = shared::Payload::from(field);
                     writer.add(self, log, &member);
                     continue;
                 }

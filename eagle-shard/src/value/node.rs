@@ -60,7 +60,7 @@ pub(crate) const POSITION_BYTES: usize = 8;
 const ID_BYTES: usize = 16;
 
 /// The key of an element that may be a node.
-pub(crate) type ElementKey = SmallVec<[u8; ID_BYTES]>;
+pub(crate) type ElementKey = SmallVec<u8, ID_BYTES>;
 
 /// The tag of a node.
 pub(crate) const NODE_TAG: u8 = 4;
@@ -173,13 +173,13 @@ pub(crate) fn is_stream_entry_key(key: &[u8]) -> bool {
 
 /// The key of a node's deletion bitmap.
 #[inline]
-pub(crate) fn deletion_bitmap_key(node: &[u8]) -> SmallVec<[u8; 24]> {
+pub(crate) fn deletion_bitmap_key(node: &[u8]) -> SmallVec<u8, 24> {
     let mut key = [DELETION_BITMAP_SUFFIX; 24];
     if node.len() >= key.len() {
         return [node, &key[..1]].concat().into();
     }
     key[..node.len()].copy_from_slice(node);
-    SmallVec::from_buf_and_len(key, node.len() + 1)
+    SmallVec::inline_with_length(key, node.len() + 1)
 }
 
 /// The node key for the key of a deletion bitmap. `None` for any other key.
@@ -269,7 +269,7 @@ impl<'a> NodeView<'a> {
         });
         flow?;
         if self.key.len() == POSITION_BYTES {
-            let items: SmallVec<[&[u8]; ITEMS_MAX]> =
+            let items: SmallVec<&[u8], ITEMS_MAX> =
                 self.live_items(PackedItems::from(self.value, HEADER_BYTES)).take(count).collect();
             let (has_integers, mut digits) = (self.has_integers(), itoa::Buffer::new());
             return items.into_iter().rev().try_for_each(|item| {
@@ -364,7 +364,7 @@ impl<'a> NodeView<'a> {
     #[inline]
     fn live_from(self, index: usize) -> u64 {
         let live = !self.deleted_bits & u64::MAX >> (ITEMS_MAX - count_of(self.value));
-        let first = live & live.wrapping_neg();
+        let first = live.isolate_lowest_one();
         if live & live.wrapping_add(first) != 0 {
             return (0..index).fold(live, |bits, _| bits & bits.wrapping_sub(1));
         }
@@ -377,7 +377,7 @@ impl<'a> NodeView<'a> {
 /// Packs items into nodes of about equal size, in order.
 pub(crate) struct NodeWriter {
     bytes: Vec<u8>,
-    records: SmallVec<[NodeRecord; 4]>,
+    records: SmallVec<NodeRecord, 4>,
     /// Items per node.
     items_per_node: usize,
     /// The item count of the open node, which is not in `records` yet, and its first and last ID.
@@ -391,7 +391,7 @@ pub(crate) struct NodeWriter {
 /// The records produced by packing items.
 pub(crate) struct NodeRecords {
     bytes: Vec<u8>,
-    records: SmallVec<[NodeRecord; 4]>,
+    records: SmallVec<NodeRecord, 4>,
 }
 
 /// One of those records.
@@ -493,7 +493,7 @@ impl NodeWriter {
     /// Converts the open node, which starts at `begin`, if all its items are integers.
     fn pack_integers(&mut self, begin: usize) {
         let items = PackedItems::from(&self.bytes, begin + HEADER_BYTES);
-        let integers: SmallVec<[_; ITEMS_MAX]> = items.map_while(PackedInt::parse).collect();
+        let integers: SmallVec<_, ITEMS_MAX> = items.map_while(PackedInt::parse).collect();
         if integers.len() == self.count {
             self.bytes[begin] |= INTEGERS_FLAG;
             self.bytes.truncate(begin + HEADER_BYTES);

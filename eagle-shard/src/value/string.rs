@@ -449,7 +449,7 @@ impl Shard {
                 }
             }
             None if len <= ONE_RECORD_BYTES_MAX => {
-                let mut value: SmallVec<[&[u8]; 4]> = SmallVec::new();
+                let mut value: SmallVec<&[u8], 4> = SmallVec::new();
                 let mut end = 0;
                 for (at, bytes) in ranges {
                     value.extend([&super::large::ZEROS[..at - end], bytes]);

@@ -7,7 +7,6 @@ use eagle_node::table;
 use eagle_tests::{fuzz, grammar::CommandGenerator, raw_client::encode};
 
 /// Runs `target` on each file of its corpus, at least `count_min` of them.
-#[expect(clippy::print_stdout, reason = "a failed test shows its current input")]
 fn replay(name: &str, count_min: usize, target: fn(&[u8])) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
     let entries =

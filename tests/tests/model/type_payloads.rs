@@ -1,8 +1,6 @@
 //! Fuzzes `RESTORE` with mutations of each registered type's `DUMP`. A payload is either refused,
 //! or gives a value that the type's commands and `DUMP` can handle.
 
-#![expect(clippy::print_stdout, reason = "a failed test shows its seed")]
-
 use std::{env, fs, process::Command};
 
 use eagle_resp::RespValue;

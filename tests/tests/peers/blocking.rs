@@ -234,7 +234,6 @@ fn blocked_clients_are_served_as_by_redis() {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "a failed test shows how it is repeated")]
 fn run(node: &ServerProcess, oracle: &ServerProcess, shards: &str, seed: u64) {
     println!("EAGLE_SEED={seed} on {shards} shards");
     let mut rng = Rng::with_seed(seed);

@@ -49,7 +49,7 @@ fn config_get(conn: &mut RawClient, name: &str) -> BTreeMap<String, String> {
     let RespValue::Array(items) = conn.call(&["CONFIG", "GET", name]) else {
         panic!("CONFIG GET {name}: no array")
     };
-    items.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
+    items.as_chunks::<2>().0.iter().map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
 fn text(value: &RespValue) -> String {

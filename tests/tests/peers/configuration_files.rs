@@ -111,7 +111,7 @@ fn every_keyword_and_bound_of_a_peer_is_accepted() {
     for binary in peers() {
         let peer = ServerProcess::start(&binary, &["--save", ""]);
         let mut conn = RawClient::connect(peer.address());
-        for pair in call(&peer, "CONFIG GET *").chunks_exact(2) {
+        for pair in call(&peer, "CONFIG GET *").as_chunks::<2>().0 {
             let name = &pair[0];
             let row = table::find(name.as_bytes()).unwrap_or_else(|| panic!("{name}"));
             let mut set =

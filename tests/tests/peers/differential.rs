@@ -351,7 +351,6 @@ fn shorten(text: &str) -> String {
     text[..end].to_owned()
 }
 
-#[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
 fn run(binary: &Path, label: &str, version: &str) {
     let clock = TestClock::new();
     let theirs = ServerProcess::oracle(binary, &clock.variables());

@@ -257,7 +257,6 @@ fn compare(
     count
 }
 
-#[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
 fn run(oracle: AclOracle, theirs: &ServerProcess, label: &str) {
     let commands = common_commands(&mut RawClient::connect(theirs.address()));
     let left_out: BTreeSet<&str> =

@@ -310,7 +310,7 @@ fn pairs(reply: &RespValue) -> Option<BTreeMap<String, RespValue>> {
     };
     match reply {
         RespValue::Array(items) => {
-            items.chunks_exact(2).map(|items| pair((&items[0], &items[1]))).collect()
+            items.as_chunks::<2>().0.iter().map(|items| pair((&items[0], &items[1]))).collect()
         }
         RespValue::Map(items) => items.iter().map(|(name, value)| pair((name, value))).collect(),
         _ => None,
@@ -649,7 +649,6 @@ fn compare(
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
 fn run(theirs: &ServerProcess, label: &str, is_new: bool) {
     const CLIENTS: usize = 3;
     let mut counts = BTreeMap::new();

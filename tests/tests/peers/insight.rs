@@ -151,7 +151,9 @@ fn relied_upon(request: &str, reply: &RespValue) -> String {
     if let (true, RespValue::Array(items)) = (request.starts_with("CONFIG GET"), reply) {
         // Their order is that of a hash table.
         let mut pairs: Vec<String> = items
-            .chunks_exact(2)
+            .as_chunks::<2>()
+            .0
+            .iter()
             .map(|pair| format!("{}={}", bulk(&pair[0]), bulk(&pair[1])))
             .collect();
         // Later servers have these too, but the oracle is Redis 7.0.

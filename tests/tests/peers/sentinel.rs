@@ -115,7 +115,7 @@ fn await_healthy_group(sentinels: &[ServerProcess]) -> u16 {
 /// The names and values in a reply of Sentinel.
 fn fields(reply: &RespValue) -> BTreeMap<String, String> {
     let RespValue::Array(items) = reply else { panic!("{}", text(reply)) };
-    items.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
+    items.as_chunks::<2>().0.iter().map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
 /// Shortens the periods of a Sentinel. By default it does nothing for 30 s after a stall of 2 s.

@@ -1,8 +1,6 @@
 //! Tests atomic slot migration between real nodes, under writes and with nodes killed at any step.
 //! No acknowledged write is lost or duplicated.
 
-#![expect(clippy::print_stdout, reason = "the output shows which node was killed when")]
-
 mod commands;
 mod definitions;
 mod expiry;

@@ -240,7 +240,7 @@ impl RaftMember {
         if self.is_sole_voter() && !self.is_leader() {
             self.abstains_until = 0;
             let _ = self.raft.campaign();
-            self.catch_up_index = Some(self.last_index()).filter(|_| self.is_leader());
+            self.catch_up_index = self.is_leader().then(|| self.last_index());
         }
     }
 

@@ -106,7 +106,7 @@ impl BlockedClient {
 #[derive(Debug, Default)]
 struct KeyQueue {
     /// The types that clients with a claim have waited for.
-    claimed_types: SmallVec<[&'static str; 2]>,
+    claimed_types: SmallVec<&'static str, 2>,
     waiter_ids: BTreeSet<u64>,
     /// How many of them are in `XREADGROUP`.
     group_readers: usize,

@@ -327,7 +327,7 @@ impl SlotView {
     }
 }
 
-type KeyList<'k> = SmallVec<[&'k [u8]; 4]>;
+type KeyList<'k> = SmallVec<&'k [u8], 4>;
 
 /// The keys among a command's arguments.
 pub(crate) fn command_keys<'k>(spec: &CommandSpec, args: Args<'k>) -> KeyList<'k> {

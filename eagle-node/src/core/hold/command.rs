@@ -166,7 +166,7 @@ impl<'a> DirectCommand<'a> {
         super::with_cores(self.home, |cores| {
             let shard = |id: CoreId| &cores[id.index()].as_ref().expect("it is held").engine.shard;
             for keys in self.plan.keys().chunks(BATCH_MAX) {
-                let mut located = SmallVec::<[_; BATCH_MAX]>::new();
+                let mut located = SmallVec::<_, BATCH_MAX>::new();
                 located.extend(
                     keys.iter().map(|&(id, key)| (shard(id), shard(id).prefetch_bucket(db, key))),
                 );

@@ -42,7 +42,7 @@ use eagle_shard::{
     call::{KeySource, UnixMs},
     keyspace::FoundKey,
 };
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use self::{batch::TransactionBatch, command::CommandBuffers, direct::DirectTransaction};
 use crate::{
@@ -272,7 +272,7 @@ fn with_sources<T>(
     with_cores(home, |cores| {
         let target = cores[to.index()].take().expect("it is held");
         let len = remote.last().map_or(0, |(index, ..)| index + 1);
-        let mut sources: SmallVec<[_; 16]> = smallvec![KeySource::Local; len];
+        let mut sources: SmallVec<_, 16> = smallvec::from_elem(KeySource::Local, len);
         for (index, owner, found) in remote {
             let shard = &cores[owner.index()].as_ref().expect("it is held").engine.shard;
             sources[*index] = found.map_or(KeySource::Missing, |at| KeySource::Stored(shard, at));
@@ -286,7 +286,7 @@ fn with_sources<T>(
 #[inline]
 fn with_cores<T>(home: &mut Core, run: impl FnOnce(&mut [Option<&mut Core>]) -> T) -> T {
     let mut access = home.hold.access.take().expect("cores are held");
-    let mut cores: SmallVec<[_; CoreSet::CORES_MAX as usize]> = SmallVec::new();
+    let mut cores: SmallVec<_, { CoreSet::CORES_MAX as usize }> = SmallVec::new();
     cores.resize_with(home.cores.into(), || None);
     let (own, held) = (home.id, home.hold.held);
     cores[own.index()] = Some(&mut *home);

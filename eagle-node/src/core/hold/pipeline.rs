@@ -76,7 +76,7 @@ pub(crate) fn prefetch(
     {
         return;
     }
-    let (db, mut located) = (session.db, SmallVec::<[_; BATCH_MAX]>::new());
+    let (db, mut located) = (session.db, SmallVec::<_, BATCH_MAX>::new());
     let is_data = |request: &&DecodedRequest| {
         request.spec().is_some_and(|spec| matches!(spec.run, CommandRunner::Shard(_)))
     };

@@ -376,7 +376,7 @@ impl HotKeys {
         cost: CommandCost,
     ) {
         if self.is_on() {
-            let keys: SmallVec<[_; 8]> =
+            let keys: SmallVec<_, 8> =
                 spec.key_indices(args).filter_map(|index| args.get(index)).collect();
             let for_command = self.for_command.as_deref_mut().filter(|own| own.ended.is_none());
             let for_page = self.for_status_page.as_mut().map(|for_page| &mut for_page.0);

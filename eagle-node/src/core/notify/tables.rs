@@ -78,7 +78,7 @@ impl ClientSubscriptions {
 /// The subscribers of a core, by channel and pattern.
 #[derive(Debug, Default)]
 pub(crate) struct ChannelTable {
-    pub(super) tables: [AHashMap<ChannelName, SmallVec<[ConnId; 2]>>; 3],
+    pub(super) tables: [AHashMap<ChannelName, SmallVec<ConnId, 2>>; 3],
     /// Clients with subscriptions.
     pub(crate) subscriber_count: u64,
     /// How many subscriptions may match keyspace events.
@@ -194,7 +194,7 @@ impl PrefixTable {
 #[derive(Debug, Default)]
 pub(crate) struct TrackingTable {
     /// Keys of this core's shard, with the clients of any core that cache them, sorted.
-    pub(super) keys: IndexMap<Box<[u8]>, SmallVec<[ClientId; 2]>, RandomState>,
+    pub(super) keys: IndexMap<Box<[u8]>, SmallVec<ClientId, 2>, RandomState>,
     /// The total number of (key, client) pairs.
     pub(super) items: u64,
     /// Memory of the table.

@@ -182,7 +182,7 @@ impl UnservedMessage {
 }
 
 /// The bytes of a response. That of a write is short, and needs no allocation.
-pub(crate) type ResponseBytes = SmallVec<[u8; 16]>;
+pub(crate) type ResponseBytes = SmallVec<u8, 16>;
 
 /// A response that waits until the log is durable up to `durable_position`.
 #[derive(Debug)]

@@ -612,7 +612,7 @@ impl Core {
                 self.respond_in_pieces(from, request_id, request_bytes, position, reply);
             }
             Ok(Some(position)) if !watermarks.covers(position) => {
-                let reply = (ResponseBytes::from_slice(&bytes[start..]), is_unreplicated);
+                let reply = (ResponseBytes::from(&bytes[start..]), is_unreplicated);
                 bytes.truncate(start);
                 self.peers.report_when_applied(from, request_id, context.meta.role, position);
                 self.respond_when_durable(from, request_id, request_bytes, Some(position), reply);

@@ -55,7 +55,7 @@ pub(super) struct ParkedRequests {
     len: usize,
     next_ticket: u64,
     /// The clients whose first request awaits a record.
-    by_record: AHashMap<PoolOffset, SmallVec<[ClientId; 1]>>,
+    by_record: AHashMap<PoolOffset, SmallVec<ClientId, 1>>,
     /// The clients whose first request waits until others release their pins, or are served.
     deferred: Vec<ClientId>,
     /// The clients whose first request is to be planned again.

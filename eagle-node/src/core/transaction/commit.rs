@@ -65,7 +65,7 @@ impl Core {
         // would take their writes too, so it must be stable when it commits.
         let is_mixed = self.shared.sync_positions.has_mixed_media(writers);
         let durability = if is_mixed { DurabilityLevel::Synced } else { durability };
-        let writers: SmallVec<[_; 8]> = writers.iter().map(u16::to_le_bytes).collect();
+        let writers: SmallVec<_, 8> = writers.iter().map(u16::to_le_bytes).collect();
         let all = [ArgRange { start: 0, end: 2 * writers.len() as u32 }];
         fan_out.pending_responses += writers.len() as u32;
         fan_out.responses = vec![Vec::new(); writers.len()];

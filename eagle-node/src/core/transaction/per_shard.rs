@@ -222,7 +222,7 @@ impl Core {
         let (conn, mut is_fully_locked) = (self.ongoing.fan_outs[index as usize].conn, true);
         batch.parts.sort_by_key(|part| part.to);
         for parts in batch.parts.chunk_by(|first, second| first.to == second.to) {
-            let (mut hashes, mut locked) = (SmallVec::<[_; 16]>::new(), 0);
+            let (mut hashes, mut locked) = (SmallVec::<_, 16>::new(), 0);
             for part in parts {
                 if self.ongoing.fan_outs[part.fan_out as usize].responses[part.number]
                     != WOULD_BLOCK

@@ -70,10 +70,10 @@ pub(crate) struct TransactionPlan {
     /// The command that its lock requests name. It writes if the transaction may.
     spec: Option<&'static CommandSpec>,
     /// Its keys in their order, unless it covers whole shards.
-    keys: SmallVec<[(CoreId, HashedKey); 16]>,
+    keys: SmallVec<(CoreId, HashedKey), 16>,
     /// Empty if the node has too many cores to hold any.
     cores: CoreSet,
-    write_sizes: SmallVec<[(CoreId, WriteSize); 8]>,
+    write_sizes: SmallVec<(CoreId, WriteSize), 8>,
     /// What it may write on each of its shards besides.
     write_size_on_each: WriteSize,
 }

@@ -60,7 +60,7 @@ pub(super) fn write(cause: CrashCause<'_>) {
         CStr::from_bytes_until_nul(&thread).unwrap_or_default().to_bytes().escape_ascii(),
         RunningCommand::name().unwrap_or("none"),
     ));
-    let (mut frames, mut is_overflow) = (SmallVec::<[_; FRAMES_MAX]>::new(), false);
+    let (mut frames, mut is_overflow) = (SmallVec::<_, FRAMES_MAX>::new(), false);
     let visit = |frame: &backtrace::Frame| {
         if let CrashCause::Fault { signal: libc::SIGSEGV, address, .. } = cause {
             is_overflow |= frame.sp().addr().abs_diff(address) < GUARD_DISTANCE_MAX;

@@ -65,7 +65,7 @@ fn write_all(fd: RawFd, mut bytes: &[u8]) -> bool {
 
 /// A line on the stack. A long message is truncated.
 struct LogLine {
-    bytes: SmallVec<[u8; LINE_BYTES_MAX]>,
+    bytes: SmallVec<u8, LINE_BYTES_MAX>,
     is_in_json_string: bool,
 }
 
@@ -82,7 +82,7 @@ impl LogLine {
         let _ = write!(line, "{start}{second:?}.{micros:06}Z{level}");
         line.is_in_json_string = is_json;
         let _ = line.write_fmt(message);
-        line.bytes.extend_from_slice(end.as_bytes());
+        line.bytes.extend_from_slice_copy(end.as_bytes());
         line
     }
 }
@@ -96,7 +96,7 @@ impl fmt::Write for LogLine {
             if self.is_in_json_string && matches!(letter, '"' | '\\') {
                 self.bytes.push(b'\\');
             }
-            self.bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+            self.bytes.extend_from_slice_copy(letter.encode_utf8(&mut [0; 4]).as_bytes());
         }
         Ok(())
     }

@@ -220,7 +220,7 @@ impl ReplicationSource {
     /// Releases the replies up to the committed offset, and those whose syncs have finished.
     fn release_replies(&mut self, committed: Option<u64>) {
         let GroupState { in_sync, pending_batches, pending_syncs, .. } = &mut self.group_state;
-        let mut released = SmallVec::<[CoreId; 16]>::new();
+        let mut released = SmallVec::<CoreId, 16>::new();
         for StreamBatchId { core, number, .. } in drain_batches(pending_batches, committed) {
             self.shared.replicas.set_acked_batch(core, number);
             released.extend((!released.contains(&core)).then_some(core));

@@ -113,7 +113,7 @@ impl LoginLimiter {
         let later = |until_us: u64| Some(until_us.max(now_us) + MINUTE_US / u64::from(limit));
         bucket
             .used_until_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, later)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, later)
             .expect("there is a later time");
         bucket.is_used_up(limit, now_us)
     }

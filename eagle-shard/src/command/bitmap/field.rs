@@ -73,7 +73,7 @@ const BAD_OVERFLOW: Error = Error::Message("ERR Invalid OVERFLOW type specified"
 const ONLY_GET: Error = Error::Message("ERR BITFIELD_RO only supports the GET subcommand");
 
 /// Most commands have few operations.
-type ShortList<T> = SmallVec<[T; 4]>;
+type ShortList<T> = SmallVec<T, 4>;
 
 fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let operations = parse(OptionParser::new(call.args, 2), shard.string_len_max())?;
@@ -324,7 +324,7 @@ impl FieldOperation {
 struct FieldBuffer {
     /// Where each run of bytes starts, in the string and in `bytes`.
     starts: ShortList<(usize, usize)>,
-    bytes: SmallVec<[u8; 64]>,
+    bytes: SmallVec<u8, 64>,
 }
 
 impl FieldBuffer {

@@ -459,12 +459,7 @@ impl GeoQuery {
                 if contains(point) {
                     let distance_m =
                         if needs_distances { distance_m(self.shape.center, point) } else { 0.0 };
-                    hits.push(GeoHit {
-                        member: OwnedItem::from_slice(member),
-                        score,
-                        point,
-                        distance_m,
-                    });
+                    hits.push(GeoHit { member: OwnedItem::from(member), score, point, distance_m });
                 }
                 ControlFlow::Continue(())
             });

@@ -112,7 +112,7 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             let string = shard.string(found)?;
             if let Some(changes) = sketch::dense_changes(&string, elements.clone()) {
                 if !changes.is_empty() {
-                    let ranges: SmallVec<[_; 4]> =
+                    let ranges: SmallVec<_, 4> =
                         changes.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
                     shard.set_ranges(call.db, key, old, &ranges)?;
                     shard.notify(call.db, key, KeyEvent::PFADD);

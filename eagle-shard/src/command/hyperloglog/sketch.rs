@@ -49,9 +49,9 @@ type DenseChange = (usize, [u8; 3]);
 pub(super) fn dense_changes(
     string: &StringRef<'_>,
     updates: impl Iterator<Item = RegisterUpdate>,
-) -> Option<SmallVec<[DenseChange; 4]>> {
+) -> Option<SmallVec<DenseChange, 4>> {
     let [.., low, middle, high] = header(string).filter(|header| is_dense(header))?;
-    let mut updates: SmallVec<[RegisterUpdate; 8]> = updates.collect();
+    let mut updates: SmallVec<RegisterUpdate, 8> = updates.collect();
     updates.sort_unstable_by_key(|update| update.register);
     let mut changes = SmallVec::new();
     // Three bytes hold four registers.

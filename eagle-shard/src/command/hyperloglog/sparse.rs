@@ -69,7 +69,7 @@ impl RegisterRun {
     }
 
     /// Encodes the run. An empty run takes no bytes.
-    fn write(self, out: &mut SmallVec<[u8; 16]>) {
+    fn write(self, out: &mut SmallVec<u8, 16>) {
         let Some(len) = self.len.checked_sub(1) else { return };
         match self.value {
             0 if self.len <= SHORT_ZEROS_MAX => out.push(len as u8),
@@ -165,7 +165,7 @@ impl RunWindow {
 }
 
 /// Encodes runs, and joins adjacent ones where possible.
-fn encode(runs: impl Iterator<Item = RegisterRun>) -> SmallVec<[u8; 16]> {
+fn encode(runs: impl Iterator<Item = RegisterRun>) -> SmallVec<u8, 16> {
     let (mut out, mut open) = (SmallVec::new(), RegisterRun { value: 0, len: 0 });
     for run in runs.filter(|run| run.len > 0) {
         if !open.try_join(run) {

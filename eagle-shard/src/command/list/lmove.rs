@@ -142,7 +142,7 @@ impl ListMove {
         db: DbId,
         source: KeyRef<'_>,
         now: UnixMs,
-    ) -> Option<SmallVec<[u8; 64]>> {
+    ) -> Option<SmallVec<u8, 64>> {
         let found = shard.find_visible(db, source, now)?;
         Some(shard.plan_pop(source, found, self.pops_head()).ok()?.item)
     }
@@ -250,7 +250,7 @@ pub(in crate::command) fn move_between_lists(
     let range = list_move.from.range(len, list_move.count.min(len));
     copy_items(&list, &range, &mut items);
     list_move.arrange(&mut items);
-    let items: SmallVec<[&[u8]; 1]> = items.iter().map(SmallVec::as_slice).collect();
+    let items: SmallVec<&[u8], 1> = items.iter().map(SmallVec::as_slice).collect();
     let is_same = source.bytes == destination.bytes;
     let is_reversed = list_move.is_one_by_one && list_move.from == list_move.to && items.len() > 1;
     let is_noop = is_same && !is_reversed && (list_move.from == list_move.to || len == items.len());
@@ -358,7 +358,7 @@ pub(in crate::command) fn plan_move(
     if !source.is_fetched() {
         return Ok(());
     }
-    let items: SmallVec<[&[u8]; 1]> = items.iter().map(SmallVec::as_slice).collect();
+    let items: SmallVec<&[u8], 1> = items.iter().map(SmallVec::as_slice).collect();
     own.fetch_push_pop_size(&items);
     match value.key_index {
         1 => value.fetch_splice(range, &[]),

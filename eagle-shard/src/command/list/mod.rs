@@ -232,14 +232,14 @@ impl ListEnd {
 }
 
 /// Copies of list items. A single short one needs no allocation.
-type CopiedItems = SmallVec<[SmallVec<[u8; 64]>; 1]>;
+type CopiedItems = SmallVec<SmallVec<u8, 64>, 1>;
 
 /// Appends the items of a range of a list, which must not be empty.
 fn copy_items(list: &CollectionView<'_>, range: &Range<usize>, items: &mut CopiedItems) {
     items.reserve_exact(range.len());
     // `false`: from head to tail.
     list.for_each_list_item(range.start, false, |item| {
-        items.push(SmallVec::from_slice(item));
+        items.push(SmallVec::from(item));
         if items.len() == range.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
 }
@@ -310,7 +310,7 @@ fn push(
         return Ok(());
     }
     let len = list.map_or(0, |(_, len)| len);
-    let mut items: SmallVec<[&[u8]; 4]> = call.args.from(2).iter().collect();
+    let mut items: SmallVec<&[u8], 4> = call.args.from(2).iter().collect();
     if end == ListEnd::Left {
         // Each item goes before the previous one.
         items.reverse();
@@ -415,7 +415,7 @@ fn ltrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             shard.remove(call.db, key, found);
         } else {
             let ends = [0..kept.start, kept.end..len];
-            let ends: SmallVec<[_; 2]> = ends.into_iter().filter(|end| !end.is_empty()).collect();
+            let ends: SmallVec<_, 2> = ends.into_iter().filter(|end| !end.is_empty()).collect();
             shard.remove_list_ranges(call.db, key, found, &ends)?;
         }
         shard.notify_removal(call.db, key, KeyEvent::LTRIM);
@@ -425,7 +425,7 @@ fn ltrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn plan_push(value: &PlannedValue<'_>, call: &Call<'_>, end: ListEnd) -> Result<(), Error> {
-    let items: SmallVec<[&[u8]; 4]> = call.args.from(2).iter().collect();
+    let items: SmallVec<&[u8], 4> = call.args.from(2).iter().collect();
     value.fetch_splice(end.range(value.entries(&value::LIST)?.len(), 0), &items);
     Ok(())
 }

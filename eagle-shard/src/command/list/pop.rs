@@ -95,7 +95,7 @@ fn pop_items(
         let pop = shard.plan_pop(key, found, end == ListEnd::Left)?;
         shard.apply_pop(call.db, key, found, &pop)?;
         shard.notify_removal(call.db, key, end.pop_event());
-        return Ok(Some(CopiedItems::from_buf([pop.item])));
+        return Ok(Some(CopiedItems::inline([pop.item])));
     }
     let (list, mut popped) = (shard.entries(&value::LIST, found)?, CopiedItems::new());
     let range = end.range(list.len(), count.min(list.len()));

@@ -105,7 +105,7 @@ fn remove_by_rank(
     let mut removed = Vec::with_capacity(count.min(set.len()));
     if count > 0 {
         set.for_each_from_rank(rank, is_reverse, |(member, score)| {
-            removed.push((OwnedItem::from_slice(member), decode_score(score)));
+            removed.push((OwnedItem::from(member), decode_score(score)));
             if removed.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
     }
@@ -146,7 +146,7 @@ pub(super) fn discard_ranks(
     let (mut sizes, mut packed, mut left) = (RecordSizes::default(), Vec::new(), ranks.len());
     set.for_each_from_rank(ranks.start, false, |(member, _)| {
         sizes = sizes.with(record_bytes_max(member.len(), 0));
-        packed.extend(id.is_none().then(|| OwnedItem::from_slice(member)));
+        packed.extend(id.is_none().then(|| OwnedItem::from(member)));
         left -= 1;
         if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });

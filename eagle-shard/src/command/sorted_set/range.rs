@@ -430,8 +430,7 @@ impl<'a> RangeQuery<'a> {
         else {
             return (0, 0);
         };
-        let count =
-            usize::try_from(count).map_or(ranks.len(), |count| count).min(ranks.len() - offset);
+        let count = usize::try_from(count).unwrap_or(ranks.len()).min(ranks.len() - offset);
         (if self.is_reversed { ranks.end - 1 - offset } else { ranks.start + offset }, count)
     }
 }
@@ -507,7 +506,7 @@ fn zrangestore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let (first, count) = query.resolve(&set);
         if count > 0 {
             set.for_each_from_rank(first, query.is_reversed, |member, score| {
-                members.push((OwnedItem::from_slice(member), score));
+                members.push((OwnedItem::from(member), score));
                 if members.len() == count {
                     ControlFlow::Break(())
                 } else {

@@ -142,7 +142,7 @@ impl<'s> ZsetSource<'s> {
             RandomState::with_seeds(seed, !seed, 5, 7),
         );
         self.for_each(|member, score| {
-            table.insert(OwnedItem::from_slice(member), score);
+            table.insert(OwnedItem::from(member), score);
         });
         ScoreLookup::Table(table)
     }

@@ -359,13 +359,13 @@ fn whole_nodes(
     };
     let mut flow = ControlFlow::Continue(());
     stream.for_each_from_index(first, |id, fields| {
-        let mut items = SmallVec::<[&[u8]; 16]>::new();
+        let mut items = SmallVec::<&[u8], 16>::new();
         fields.iter().for_each(|item| items.push(item));
         flow = add(id, &items);
         flow
     });
     if let (ControlFlow::Continue(()), Some((id, fields))) = (flow, new) {
-        let _ = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
+        let _ = add(id, &fields.iter().collect::<SmallVec<&[u8], 16>>());
     }
     if trimmed + node.entries <= entries_limit { trimmed + node.entries } else { trimmed }
 }

@@ -103,7 +103,7 @@ impl GroupTable {
 
     /// Adds a row to its groups. Fails if they take more than `bytes_max` bytes.
     pub(super) fn add(&mut self, row: &ResultRow, bytes_max: usize) -> Result<(), ExecutionError> {
-        let values: SmallVec<[&RowValue; 4]> = self.by.iter().map(|name| row.value(name)).collect();
+        let values: SmallVec<&RowValue, 4> = self.by.iter().map(|name| row.value(name)).collect();
         if values.iter().any(|value| matches!(value, RowValue::List(_))) {
             return self.add_combinations(&values, row, bytes_max);
         }
@@ -151,7 +151,7 @@ impl GroupTable {
         let read = |column: NumberColumn<'_>, document: u32| {
             column.get(document as usize).copied().unwrap_or(f64::NAN)
         };
-        let mut groups: SmallVec<[usize; 256]> = SmallVec::new();
+        let mut groups: SmallVec<usize, 256> = SmallVec::new();
         if let Some(column) = key {
             groups.extend(documents.iter().map(|at| self.group_of_number(read(column, *at))));
         } else if !documents.is_empty() {

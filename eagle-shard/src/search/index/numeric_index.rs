@@ -100,7 +100,7 @@ impl NumberColumn {
     }
 
     pub(super) fn save(&self, doc_id: u32, out: &mut ChunkEncoder) {
-        out.slice(&self.values_of(doc_id).collect::<SmallVec<[f64; 4]>>());
+        out.slice(&self.values_of(doc_id).collect::<SmallVec<f64, 4>>());
     }
 
     pub(super) fn load(&mut self, doc_id: u32, input: &mut ChunkDecoder<'_>) -> Option<()> {
@@ -109,7 +109,7 @@ impl NumberColumn {
             self.first.push(numbers.next()?);
             self.value_count += 1;
         } else {
-            self.set(doc_id, &numbers.collect::<SmallVec<[f64; 4]>>());
+            self.set(doc_id, &numbers.collect::<SmallVec<f64, 4>>());
         }
         Some(())
     }

@@ -75,7 +75,7 @@ fn decode_short(mut bytes: &[u8]) -> impl Iterator<Item = Posting> {
 
 /// Appends a posting to a short list that ends with `previous`.
 #[inline]
-fn encode_short(bytes: &mut SmallVec<[u8; 256]>, previous: Option<Posting>, posting: Posting) {
+fn encode_short(bytes: &mut SmallVec<u8, 256>, previous: Option<Posting>, posting: Posting) {
     let previous = previous.unwrap_or(Posting { doc_id: 0, freq: 1, fields: 1 });
     let differs = (posting.freq, posting.fields) != (previous.freq, previous.fields);
     varint::write(bytes, u64::from(posting.doc_id - previous.doc_id) << 1 | u64::from(differs));
@@ -220,7 +220,7 @@ impl PostingList {
         let is_append = last.is_none_or(|last| last.doc_id < doc_id) && len < SHORT_POSTINGS_MAX;
         *self = match new {
             Some(new) if is_append => {
-                let mut bytes = SmallVec::from_slice(old);
+                let mut bytes = SmallVec::from(old);
                 encode_short(&mut bytes, last, new);
                 Self::from_short(len + 1, &bytes)
             }

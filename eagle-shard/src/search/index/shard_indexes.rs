@@ -346,7 +346,7 @@ impl Shard {
     pub(crate) fn document_source(&self, key: &[u8]) -> Option<DocumentSource<'_>> {
         let found = self.find_visible(INDEXED_DB, self.key(key), self.now)?;
         match self.visible_hash(found) {
-            Ok(fields) => Some(DocumentSource::Hash(fields)).filter(|_| fields.len() > 0),
+            Ok(fields) => (fields.len() > 0).then_some(DocumentSource::Hash(fields)),
             Err(_) if self.has_expensive_document(found) => {
                 Some(DocumentSource::LargeJson(self, found))
             }

@@ -16,7 +16,7 @@ use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::codec::{ChunkDecoder, ChunkEncoder};
-use crate::search::schema::IndexDefinition;
+use crate::search::{schema::IndexDefinition, text::tokenizer::STEMMER_REVISION};
 
 /// The first number must change with the layout of any chunk, and with the way in which texts are
 /// tokenized. The rest is constant, because 0.1.0 compares it with its own version.
@@ -71,9 +71,9 @@ pub(crate) fn fingerprint(definition: &IndexDefinition) -> u64 {
     for command in definition.commands() {
         command.as_args().iter().for_each(|word| out.bytes(word));
     }
-    // Up to 0.2.0, a document that names this language was indexed in the default one.
-    if definition.language_field.is_some() {
-        out.bytes(b"chinese");
+    // A document may name any language.
+    if definition.language_field.is_some() || definition.language.has_revised_stemmer() {
+        out.bytes(STEMMER_REVISION.as_bytes());
     }
     out.put(definition.synonyms_version);
     for (word, groups) in &definition.synonyms {

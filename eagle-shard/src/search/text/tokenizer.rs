@@ -19,6 +19,10 @@ pub(crate) const SYNONYM_PREFIX: u8 = 3;
 /// Plain tokens sort from here on, after all prefixed terms.
 pub(crate) const FIRST_PLAIN_TERM: &[u8] = b" ";
 
+/// Saved indexes hold stems, and are rebuilt if this changes. A new major version of frostem gives
+/// other stems, so change it then, and add the languages to [`TextLanguage::has_revised_stemmer`].
+pub(crate) const STEMMER_REVISION: &str = "frostem 3";
+
 /// The minimum length of a token whose stem is indexed: `MINSTEMLEN` of Redis.
 const STEMMED_LETTERS_MIN: usize = 4;
 
@@ -56,6 +60,11 @@ impl TextLanguage {
 
     pub(crate) fn name(self) -> &'static str {
         if self.is_chinese { "chinese" } else { self.stemmer.name() }
+    }
+
+    /// Whether its stemmer has changed since the first release that saved indexes.
+    pub(crate) fn has_revised_stemmer(self) -> bool {
+        matches!(self.stemmer, Algorithm::Dutch | Algorithm::Hungarian | Algorithm::Turkish)
     }
 
     /// Calls `emit` with each token of a document's text, its [bigram](chinese) and its byte range.

@@ -93,7 +93,7 @@ pub(super) fn measure_all<V: NodeVectors>(
     nodes: &[u32],
     out: &mut Vec<NodeDistance>,
 ) {
-    let mut found: SmallVec<[V::Vector; 64]> = SmallVec::new();
+    let mut found: SmallVec<V::Vector, 64> = SmallVec::new();
     found.extend(nodes.iter().map(|node| vectors.get(*node)));
     found.iter().take(PREFETCH_AHEAD).for_each(|vector| V::prefetch(*vector));
     for (at, (vector, node)) in found.iter().zip(nodes).enumerate() {

@@ -73,7 +73,7 @@ pub(crate) struct ColdDeadRecords {
     /// The extent at which the next slice starts.
     cursor: Option<ExtentId>,
     /// The extents that were loaded for their lists.
-    loaded: SmallVec<[ExtentId; LOADS_MAX]>,
+    loaded: SmallVec<ExtentId, LOADS_MAX>,
     /// Records that cannot be read. They count as live until their extent is compacted.
     pub(crate) unreadable: Vec<PoolOffset>,
     count: usize,
@@ -134,12 +134,12 @@ impl ColdDeadRecords {
     }
 
     /// The extents for the next slice: those that were loaded, and those from the cursor on.
-    fn next_extents(&mut self) -> SmallVec<[ExtentId; EXTENTS_PER_SLICE + LOADS_MAX]> {
+    fn next_extents(&mut self) -> SmallVec<ExtentId, { EXTENTS_PER_SLICE + LOADS_MAX }> {
         let later = self.cursor.into_iter().flat_map(|cursor| self.by_extent.range(cursor..));
         let earlier =
             self.by_extent.iter().take_while(|(id, _)| self.cursor.is_none_or(|at| **id < at));
         let window = later.chain(earlier).map(|(id, _)| *id).filter(|id| !self.loaded.contains(id));
-        let ids: SmallVec<_> =
+        let ids: SmallVec<_, _> =
             self.loaded.iter().copied().chain(window.take(EXTENTS_PER_SLICE)).collect();
         self.cursor = ids.get(self.loaded.len()).copied();
         ids

@@ -372,7 +372,7 @@ pub(super) fn merge_sources<'s, 'c: 's>(
 
 /// The cell of an item in each row of a table with this width. The RDB format fixes the hash.
 #[inline]
-pub(super) fn row_cells(item: &[u8], width: u64, depth: u64) -> SmallVec<[usize; 12]> {
+pub(super) fn row_cells(item: &[u8], width: u64, depth: u64) -> SmallVec<usize, 12> {
     let mut cells = SmallVec::new();
     for row in 0..depth {
         cells.push((row * width + u64::from(hash32(item, row as u32)) % width) as usize);

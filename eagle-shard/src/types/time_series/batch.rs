@@ -43,7 +43,7 @@ pub(super) const FIRST: usize = 0;
 
 /// A key of a batch.
 pub(super) struct BatchKey {
-    pub(super) name: SmallVec<[u8; 48]>,
+    pub(super) name: SmallVec<u8, 48>,
     hashed: HashedKey,
     found: Option<FoundKey>,
     id: Option<CollectionId>,
@@ -62,9 +62,9 @@ impl BatchKey {
 /// What a batch stores. Keys are given by their numbers.
 #[derive(Default)]
 pub(super) struct BatchChanges {
-    keys: SmallVec<[BatchKey; 1]>,
-    writes: SmallVec<[(usize, ElementWrite); 2]>,
-    events: SmallVec<[(usize, KeyEvent); 2]>,
+    keys: SmallVec<BatchKey, 1>,
+    writes: SmallVec<(usize, ElementWrite), 2>,
+    events: SmallVec<(usize, KeyEvent), 2>,
     effect: EffectBuffer,
     has_followed_link: bool,
     /// The other key of a rule is missing.
@@ -76,7 +76,7 @@ pub(super) struct SeriesBatch<'a, 's> {
     pub(super) reader: KeyReader<'a, 's>,
     /// The time of the command.
     pub(super) now: u64,
-    series: SmallVec<[Result<TimeSeries<'a>, Error>; 1]>,
+    series: SmallVec<Result<TimeSeries<'a>, Error>, 1>,
     /// The numbers of the keys but the first.
     numbers: HashTable<usize>,
     changes: &'a mut BatchChanges,
@@ -173,7 +173,7 @@ impl<'a, 's> SeriesBatch<'a, 's> {
             (_, None | Some([])) if found.is_none() => Err(NO_SUCH_KEY),
             _ => Err(WRONG_TYPE),
         });
-        let (name, at) = (SmallVec::from_slice(key.bytes), self.changes.keys.len());
+        let (name, at) = (SmallVec::from(key.bytes), self.changes.keys.len());
         if at != FIRST {
             let hash = |at: &usize| self.changes.keys[*at].hashed.hash.raw();
             self.numbers.insert_unique(key.hashed.hash.raw(), at, hash);
@@ -228,7 +228,7 @@ impl<'a, 's> SeriesBatch<'a, 's> {
         rest: impl IntoIterator<Item = &'p [u8]>,
     ) {
         if self.reader.shard.wants_effects() {
-            let mut argv = SmallVec::<[&[u8]; 8]>::new();
+            let mut argv = SmallVec::<&[u8], 8>::new();
             argv.extend([name.as_bytes(), &self.changes.keys[at].name]);
             rest.into_iter().for_each(|arg| argv.push(arg));
             self.changes.effect.add(&argv);

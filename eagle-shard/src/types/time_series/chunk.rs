@@ -43,7 +43,7 @@ pub(super) struct ChunkEncoder {
     pub(super) window: (u32, u32),
     pub(super) bits: usize,
     /// The encoded bytes. Whole bytes may be taken from the front.
-    pub(super) bytes: SmallVec<[u8; 96]>,
+    pub(super) bytes: SmallVec<u8, 96>,
 }
 
 impl ChunkEncoder {

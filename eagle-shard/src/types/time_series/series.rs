@@ -124,7 +124,7 @@ impl<'a> TimeSeries<'a> {
             });
             rules.push(CompactionRule { destination, kind, grid, start, state });
         }
-        let bytes = smallvec::SmallVec::from_slice(head.0);
+        let bytes = smallvec::SmallVec::from(head.0);
         let open = ChunkEncoder { start, count, last, step, window, bits, bytes };
         Some(Self { view, options, source, rules, total, open, ..Self::default() })
     }
@@ -427,7 +427,7 @@ impl<'a> TimeSeries<'a> {
     /// Closes the open chunk. A sample must follow.
     pub(super) fn close_chunk(&mut self) {
         let mut chunk = std::mem::take(&mut self.open);
-        chunk.bytes.insert_from_slice(0, self.get(BODY));
+        chunk.bytes.insert_from_slice_copy(0, self.get(BODY));
         self.set(BODY, Vec::new());
         self.store_closed(&chunk);
     }

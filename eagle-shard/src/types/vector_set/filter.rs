@@ -78,8 +78,8 @@ impl<'a> AttributeFilter<'a> {
 
     fn evaluate(&self, attributes: &[u8]) -> Option<bool> {
         let fields = self.fields.iter().map(|name| ValueScanner(attributes).field(name));
-        let fields: SmallVec<[_; 4]> = fields.collect::<Option<_>>()?;
-        let mut stack = SmallVec::<[Cow<'_, FilterValue<'_>>; 8]>::new();
+        let fields: SmallVec<_, 4> = fields.collect::<Option<_>>()?;
+        let mut stack = SmallVec::<Cow<'_, FilterValue<'_>>, 8>::new();
         let number = |number| Cow::Owned(FilterValue::Number(number));
         for step in &self.steps {
             let value = match step {

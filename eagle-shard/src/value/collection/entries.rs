@@ -217,7 +217,7 @@ impl<'a> CollectionView<'a> {
         }
         // Most callers want one entry.
         rest.next().map_or(ControlFlow::Break(()), &mut emit)?;
-        let earlier: SmallVec<[EntryRef<'a>; 128]> =
+        let earlier: SmallVec<EntryRef<'a>, 128> =
             entries(items, self.items_per_entry).take(rank).collect();
         earlier.iter().rev().try_for_each(|entry| emit(*entry))
     }

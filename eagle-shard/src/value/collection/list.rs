@@ -229,9 +229,9 @@ pub(crate) fn push_pop_bytes_max(
 /// many for a packed list.
 fn with_integers(items: &[&[u8]], store: impl FnOnce(&[&[u8]]) -> bool) -> bool {
     let parsed = items.iter().take(PACKED_BYTES_MAX).map_while(|item| PackedInt::parse(item));
-    let integers: SmallVec<[_; 4]> = parsed.collect();
+    let integers: SmallVec<_, 4> = parsed.collect();
     integers.len() == items.len()
-        && store(&integers.iter().map(PackedInt::item).collect::<SmallVec<[_; 4]>>())
+        && store(&integers.iter().map(PackedInt::item).collect::<SmallVec<_, 4>>())
 }
 
 /// Splices a packed list. Returns false if it must become large. It then has its old items as text.

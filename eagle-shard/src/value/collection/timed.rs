@@ -126,7 +126,7 @@ impl Shard {
                 .and_then(|hash| hash.visible_at(UnixMs(0)).field_expiry(field));
             time.flatten().is_some_and(|time| time <= self.now)
         };
-        let expired: SmallVec<[&[u8]; 4]> = fields.filter(has_expired).collect();
+        let expired: SmallVec<&[u8], 4> = fields.filter(has_expired).collect();
         if expired.is_empty() {
             return Ok(Some(found));
         }

@@ -31,7 +31,7 @@ impl ElementTable {
             return;
         };
         let next = [first, second].into_iter().chain(fields.take(PREFETCH_DISTANCE - 2));
-        let hints: SmallVec<[_; PREFETCH_DISTANCE]> =
+        let hints: SmallVec<_, PREFETCH_DISTANCE> =
             next.map(|field| self.locate_field(field)).collect();
         prefetch_hinted(log, &hints);
     }
@@ -91,7 +91,7 @@ impl Shard {
     ) {
         // Most batches use a single collection.
         let mut last: Option<(HashedKey, Option<&ElementTable>)> = None;
-        let mut hints: SmallVec<[_; 2 * PREFETCH_DISTANCE]> = SmallVec::new();
+        let mut hints: SmallVec<_, { 2 * PREFETCH_DISTANCE }> = SmallVec::new();
         for (key, element) in named {
             let elements = match last {
                 Some((known, elements)) if known == key => elements,

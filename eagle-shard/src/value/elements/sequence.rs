@@ -224,8 +224,8 @@ impl ElementTable {
         &self,
         log: &Log,
         ranges: &[Range<usize>],
-    ) -> SmallVec<[PlannedRemoval; 2]> {
-        let mut plan: SmallVec<[PlannedRemoval; 2]> = SmallVec::new();
+    ) -> SmallVec<PlannedRemoval, 2> {
+        let mut plan: SmallVec<PlannedRemoval, 2> = SmallVec::new();
         for range in ranges {
             let (within, entries) = self.ordered_index().iter_from_item(range.start);
             let (mut first, mut left) = (within, range.len());
@@ -251,7 +251,7 @@ impl ElementTable {
         let (within, mut entries) = self.ordered_index().iter_from_item(rank);
         let entry = entries.next().expect("an item of the list");
         let record = log.read(entry.offset());
-        let field = ElementKey::from_slice(record.key());
+        let field = ElementKey::from(record.key());
         let whole = PlannedRemoval { field, deleted: None, count: 1, has_deletion_bitmap: false };
         let cursor = self.pop_cursor.filter(|cursor| cursor.position == entry.key);
         let node = cursor.map(|cursor| NodeView::new(record, cursor.deleted_bits.get()));
@@ -274,11 +274,11 @@ impl ElementTable {
         log: &Log,
         entry: TreeEntry,
         range: Range<usize>,
-        plan: &mut SmallVec<[PlannedRemoval; 2]>,
+        plan: &mut SmallVec<PlannedRemoval, 2>,
     ) {
         let record = log.read_prefix(entry.offset());
         let mut removal = PlannedRemoval {
-            field: ElementKey::from_slice(record.key()),
+            field: ElementKey::from(record.key()),
             deleted: None,
             count: range.len(),
             has_deletion_bitmap: false,
@@ -303,7 +303,7 @@ impl ElementTable {
         &self,
         log: &Log,
         keys: impl Iterator<Item = &'f [u8]>,
-    ) -> SmallVec<[PlannedRemoval; 2]> {
+    ) -> SmallVec<PlannedRemoval, 2> {
         let mut plan = SmallVec::new();
         for key in keys {
             if let Some((entry, number)) = self.find_entry(log, key).1 {
@@ -402,11 +402,11 @@ impl ElementTable {
         let node = self.node(log, entry)?;
         let mut entries = Vec::with_capacity(node.len());
         let _ = node.visit_forward(0, |(key, fields)| {
-            entries.push((ElementKey::from_slice(key), fields.to_vec()));
+            entries.push((ElementKey::from(key), fields.to_vec()));
             ControlFlow::Continue(())
         });
         let is_within = exact.is_some() || entries.last().is_some_and(|(last, _)| &last[..] >= key);
-        is_within.then(|| (ElementKey::from_slice(log.read(entry.offset()).key()), entries))
+        is_within.then(|| (ElementKey::from(log.read(entry.offset()).key()), entries))
     }
 
     /// The fields of a stream entry, encoded as in a standalone record.
@@ -471,11 +471,11 @@ impl ElementTable {
         // In stages, so that the cache misses of a batch overlap.
         for batch in offsets.chunks(PREFETCH_DISTANCE) {
             batch.iter().for_each(|offset| log.prefetch(*offset));
-            let hashes: SmallVec<[_; PREFETCH_DISTANCE]> = batch
+            let hashes: SmallVec<_, PREFETCH_DISTANCE> = batch
                 .iter()
                 .map(|offset| self.hash_field(log.read_prefix(*offset).key()))
                 .collect();
-            let located: SmallVec<[_; PREFETCH_DISTANCE]> =
+            let located: SmallVec<_, PREFETCH_DISTANCE> =
                 hashes.iter().map(|hashed| self.field_index.locate(*hashed)).collect();
             located.iter().for_each(|at| self.field_index.prefetch_entries(*at));
             for (offset, hashed) in batch.iter().zip(hashes) {

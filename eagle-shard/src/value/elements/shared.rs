@@ -49,8 +49,8 @@ const HEADER_BYTES: usize =
 /// The most that a change of a shared record appends: a tombstone and a record.
 pub(crate) const REWRITE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 2 * (HEADER_BYTES + RECORD_ALIGN);
 
-type PerMember<T> = SmallVec<[T; MEMBERS_MAX]>;
-pub(super) type Payload = SmallVec<[u8; PAYLOAD_BYTES_MAX]>;
+type PerMember<T> = SmallVec<T, MEMBERS_MAX>;
+pub(super) type Payload = SmallVec<u8, PAYLOAD_BYTES_MAX>;
 
 /// Whether an entry of an element table is that of its record's key.
 #[inline]
@@ -105,7 +105,7 @@ impl RecordBuilder {
             self.payload.push(member.len() as u8);
         }
         let start = self.payload.len().saturating_sub(self.key_len);
-        self.payload.extend_from_slice(member);
+        self.payload.extend_from_slice_copy(member);
         self.count += 1;
         start as u16
     }

@@ -37,7 +37,7 @@ struct ChunkWrite<'a> {
     /// The chunk's index.
     index: usize,
     /// Offsets in the chunk, and their new bytes.
-    ranges: SmallVec<[(usize, &'a [u8]); 2]>,
+    ranges: SmallVec<(usize, &'a [u8]), 2>,
     /// The level and the patch that hold the writes. `None` if the chunk is written whole.
     patch: Option<(usize, Vec<u8>)>,
 }
@@ -333,8 +333,8 @@ impl Shard {
 }
 
 /// Groups ascending ranges of a string by chunk.
-fn split_by_chunk<'a>(ranges: &[(usize, &'a [u8])]) -> SmallVec<[ChunkWrite<'a>; 2]> {
-    let mut changes: SmallVec<[ChunkWrite<'a>; 2]> = SmallVec::new();
+fn split_by_chunk<'a>(ranges: &[(usize, &'a [u8])]) -> SmallVec<ChunkWrite<'a>, 2> {
+    let mut changes: SmallVec<ChunkWrite<'a>, 2> = SmallVec::new();
     for &(mut at, mut rest) in ranges {
         while !rest.is_empty() {
             let (index, within) = (at / CHUNK_BYTES, at % CHUNK_BYTES);

@@ -160,7 +160,7 @@ impl<'a> PatchStack<'a> {
     }
 
     /// The changes of a level and of those above it, oldest first.
-    fn edits_from(&self, level: usize) -> SmallVec<[ByteEdit<'a>; EDITS_MAX]> {
+    fn edits_from(&self, level: usize) -> SmallVec<ByteEdit<'a>, EDITS_MAX> {
         let mut edits = SmallVec::new();
         for patch in &self.patches()[level - 1..] {
             if is_edit_patch(patch) {

@@ -325,7 +325,7 @@ impl<'a> LevelCursor<'a> {
 /// record at a time.
 #[derive(Clone)]
 pub(crate) struct PatchedItems<'a> {
-    cursors: SmallVec<[LevelCursor<'a>; DEPTH_MIN + 1]>,
+    cursors: SmallVec<LevelCursor<'a>, { DEPTH_MIN + 1 }>,
     top: usize,
     len: usize,
     /// The rest of the current run, its level, the index after it, and its number of items.

@@ -197,7 +197,7 @@ impl PatchTable {
 
     /// Prefetches the first group of each id, so that the cache misses overlap.
     pub(crate) fn prefetch(&self, log: &Log, ids: impl Iterator<Item = CollectionId>) {
-        let mut hints = SmallVec::<[_; 32]>::new();
+        let mut hints = SmallVec::<_, 32>::new();
         ids.for_each(|id| hints.push(self.table.locate(hashed(self.seed, id, 0))));
         hints.iter().for_each(|at| self.table.prefetch_entries(*at));
         for at in &hints {

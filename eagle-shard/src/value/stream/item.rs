@@ -26,7 +26,7 @@ use smallvec::SmallVec;
 use super::{ProducerStats, StreamId};
 
 /// A key within a stream.
-pub type ItemKey = SmallVec<[u8; 56]>;
+pub type ItemKey = SmallVec<u8, 56>;
 
 const GROUP: u8 = 1;
 const CONSUMER: u8 = 2;
@@ -119,14 +119,14 @@ fn key(kind: u8, numbers: &[u64], rest: &[u8]) -> ItemKey {
     for (bytes, number) in start[17..].as_chunks_mut().0.iter_mut().zip(numbers) {
         *bytes = number.to_be_bytes();
     }
-    let mut key = ItemKey::from_buf_and_len(start, 17 + 8 * numbers.len());
-    key.extend_from_slice(rest);
+    let mut key = ItemKey::inline_with_length(start, 17 + 8 * numbers.len());
+    key.extend_from_slice_copy(rest);
     key
 }
 
 /// The key of an entry.
 pub(super) fn entry_key(id: StreamId) -> ItemKey {
-    ItemKey::from_slice(&id.to_bytes())
+    ItemKey::from(&id.to_bytes())
 }
 
 /// The key of the stream's metadata.
@@ -182,14 +182,14 @@ pub(super) fn producer_key(producer: &[u8]) -> ItemKey {
 /// The key of an entry that a producer has sent.
 pub(super) fn sent_key(producer: &[u8], name: &[u8]) -> ItemKey {
     let mut key = key(SENT, &[], producer);
-    key.extend_from_slice(name);
+    key.extend_from_slice_copy(name);
     key
 }
 
 /// The key of an entry that a producer has sent, by its ID.
 pub(super) fn sent_by_id_key(producer: &[u8], id: StreamId) -> ItemKey {
     let mut key = key(SENT_BY_ID, &[], producer);
-    key.extend_from_slice(&id.to_bytes());
+    key.extend_from_slice_copy(&id.to_bytes());
     key
 }
 

@@ -130,7 +130,7 @@ impl<'a> StreamView<'a> {
         if first.is_some_and(|key| !key.starts_with(prefix)) {
             return start..start;
         }
-        let mut upper = ItemKey::from_slice(prefix);
+        let mut upper = ItemKey::from(prefix);
         // The first key after all of them.
         while let Some(last) = upper.pop() {
             if last < u8::MAX {
@@ -177,7 +177,7 @@ impl<'a> StreamView<'a> {
     /// Sets the stream's metadata.
     #[inline]
     pub fn set_metadata(&mut self, meta: StreamMeta) {
-        self.changes.insert(ItemKey::from_slice(&item::METADATA_KEY), Some(meta.value()));
+        self.changes.insert(ItemKey::from(&item::METADATA_KEY), Some(meta.value()));
     }
 
     /// The number of entries.
@@ -428,7 +428,7 @@ impl StreamView<'_> {
                 if !key.starts_with(&prefix) {
                     return ControlFlow::Break(());
                 }
-                keys.push(ItemKey::from_slice(key));
+                keys.push(ItemKey::from(key));
                 ControlFlow::Continue(())
             });
         }

@@ -151,7 +151,7 @@ impl StreamView<'_> {
             if !item::is_producer_key(key) {
                 return ControlFlow::Break(());
             }
-            keys.push(item::ItemKey::from_slice(key));
+            keys.push(item::ItemKey::from(key));
             ControlFlow::Continue(())
         });
         self.changes.extend(keys.into_iter().map(|key| (key, None)));

@@ -172,7 +172,7 @@ impl GroupMember {
         self.crash =
             if self.replica_link.is_loading_full_sync() { CrashKind::Emptied } else { crash };
         let is_backup = crash == CrashKind::Restored || self.incarnation.is_none();
-        self.incarnation = Some(incarnation).filter(|_| !is_backup);
+        self.incarnation = (!is_backup).then_some(incarnation);
         (self.replicas, self.handover) = (None, None);
         if self.crash != CrashKind::Killed {
             self.replica_link.forget_position();

@@ -145,7 +145,6 @@ fn start_balancer(backends: Vec<SocketAddr>) -> u16 {
 
 /// Runs the programs while faults hit the servers. Returns for each its name, whether all its
 /// checks have passed, and its report.
-#[expect(clippy::print_stdout, reason = "the faults and the counts are the result of a long run")]
 fn run_across_faults(
     servers: &mut impl FailoverServers,
     mode: &str,

@@ -2,8 +2,6 @@
 //!
 //! The past has two days, or `EAGLE_BACKUP_DAYS`. With 365, the folder needs 31 million hard links.
 
-#![expect(clippy::print_stdout, reason = "the output explains a failure")]
-
 use std::{
     env,
     fs::{self, File},

@@ -250,7 +250,6 @@ fn send_all(node: &ServerProcess, scale: RunScale, lines: &str) -> Vec<RawClient
 }
 
 /// Runs a case, and returns an error message if memory grew too much.
-#[expect(clippy::print_stdout, reason = "the growth is the output of the test")]
 fn check(&(name, data, lines, trigger, outcome): &MemoryCase, scale: RunScale) -> Option<String> {
     let (shards, maxmemory) = (scale.shards.to_string(), 8 * scale.value_bytes);
     let threshold = if scale.retained_bytes == 0 { "524288" } else { "" };

@@ -1,8 +1,6 @@
 //! Mixes writes, stops and crashes with what operators do to a data folder. No start may import a
 //! file that nobody has put there, and none may lose the only copy of a write.
 
-#![expect(clippy::print_stdout, reason = "the output explains a failure")]
-
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 use eagle_tests::{

@@ -269,7 +269,7 @@ async fn lmove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
             steps.peek(0, &args[1]).and_then(|(shard, key)| list_move.peek(shard, db, key, now));
         if item.is_none() {
             let read = steps.call(0, lindex, &[&args[1], end.as_bytes()]).await;
-            item = reply_bulk(read).map(SmallVec::from_slice);
+            item = reply_bulk(read).map(SmallVec::from);
         }
         if let Some(item) = &item {
             steps.call(1, push, &[&args[2], item]).await;
@@ -299,7 +299,7 @@ async fn lmove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
 async fn pop_first_nonempty(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let (spec, args, count) = (steps.context.meta.spec, &steps.context.args, steps.keys.len());
     let first = usize::from(spec.keys[0].first);
-    let mut single: SmallVec<[&[u8]; 8]> = args.first(first + 1).iter().collect();
+    let mut single: SmallVec<&[u8], 8> = args.first(first + 1).iter().collect();
     single.extend(args.from(first + count));
     let (has_options, db) = (spec.keys[0].last == KeySpec::AFTER_NUMKEYS, steps.db);
     if has_options {

@@ -235,7 +235,7 @@ impl<'h> CommandSteps<'_, 'h> {
         args: Args<'_>,
         indices: impl Iterator<Item = usize>,
     ) {
-        let ((to, hashed), mut ranges) = (self.keys[nth], SmallVec::<[_; 12]>::new());
+        let ((to, hashed), mut ranges) = (self.keys[nth], SmallVec::<_, 12>::new());
         ranges.extend(indices.map(|index| args.ranges()[index]));
         self.send_to(to, spec, args.with_ranges(&ranges), &[hashed]);
     }

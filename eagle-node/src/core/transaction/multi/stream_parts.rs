@@ -147,7 +147,7 @@ pub(crate) fn serve(
             .decode(&mut bytes, consumed, &replayed_limits(), BATCH_MAX, &mut decoded)
             .consumed;
         let commands = (0..decoded.len()).map(|index| decoded.args(index, &bytes));
-        let keys: SmallVec<[_; BATCH_MAX]> =
+        let keys: SmallVec<_, BATCH_MAX> =
             commands.clone().map(|args| core.hash_key(&args[1]).hashed).collect();
         if keys.is_empty() {
             Reply::new(&mut out, part.meta.protocol).error_line("ERR A batch is malformed");

@@ -276,7 +276,7 @@ impl SocketTable {
     /// refuses that, they fail.
     fn update(&mut self, ops: WaitingOps, completions: &mut CompletionQueue) {
         let (index, interest) = (ops.tag.index, ops.interest());
-        let waiting = Some(ops).filter(|_| !interest.is_empty());
+        let waiting = (!interest.is_empty()).then_some(ops);
         let before = std::mem::replace(&mut self.connections[index as usize], waiting);
         // SAFETY: an operation's descriptor is open until its last completion has been handled.
         let socket = unsafe { BorrowedFd::borrow_raw(ops.fd) };

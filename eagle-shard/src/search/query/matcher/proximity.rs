@@ -18,7 +18,7 @@ use crate::search::{
 };
 
 /// The positions of a clause in a document.
-type TermPositions = SmallVec<[u32; 8]>;
+type TermPositions = SmallVec<u32, 8>;
 
 /// The proximity constraint of an intersection.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ struct PlacedText<'t> {
     text: TermVector<'t>,
 }
 
-fn placed_texts(index: &DocumentIndex, doc_id: u32) -> SmallVec<[PlacedText<'_>; 2]> {
+fn placed_texts(index: &DocumentIndex, doc_id: u32) -> SmallVec<PlacedText<'_>, 2> {
     let mut end = 0_u32;
     let texts = index.texts(doc_id).map(|(field, text)| {
         let start = end;
@@ -168,7 +168,7 @@ impl ProximityTest {
     /// Whether it holds for a document that matches all clauses. Those without positions, such as
     /// tags, are left out.
     pub(super) fn holds(&self, nodes: &[MatchNode], index: &DocumentIndex, doc_id: u32) -> bool {
-        let positions_in = |texts: &[PlacedText<'_>]| -> SmallVec<[TermPositions; 4]> {
+        let positions_in = |texts: &[PlacedText<'_>]| -> SmallVec<TermPositions, 4> {
             let of_node = |node| {
                 let mut positions = TermPositions::new();
                 add_positions(node, texts, (index, doc_id), &mut positions);
@@ -202,7 +202,7 @@ fn is_within_slop(lists: &[TermPositions], proximity: TermProximity) -> bool {
         return spans.any(|span| span < window);
     }
     // Slide a window over all lists: advance its first position until it is small enough.
-    let mut rests: SmallVec<[&[u32]; 4]> = lists.iter().map(|list| &list[..]).collect();
+    let mut rests: SmallVec<&[u32], 4> = lists.iter().map(|list| &list[..]).collect();
     loop {
         let last = rests.iter().map(|rest| rest[0]).max().unwrap_or_default();
         let Some(first) = rests.iter_mut().min_by_key(|rest| rest[0]) else { return true };
@@ -226,7 +226,7 @@ mod tests {
         // without slop.
         let (sea, eagle, of): (&[u32], &[u32], &[u32]) = (&[1, 4], &[2], &[3]);
         let near = |lists: [&[u32]; 2], slop: Option<u32>, in_order: bool| {
-            is_within_slop(&lists.map(TermPositions::from_slice), TermProximity { slop, in_order })
+            is_within_slop(&lists.map(TermPositions::from), TermProximity { slop, in_order })
         };
         assert!(near([sea, eagle], Some(0), true) && near([eagle, sea], Some(1), true));
         assert!(!near([eagle, sea], Some(0), true) && near([eagle, sea], Some(0), false));

@@ -576,7 +576,7 @@ impl ScorePruner {
         if let Some((_, score)) = self.last_score.filter(|(known, _)| *known == inputs) {
             return (score, 2);
         }
-        let mut known: SmallVec<[(TermKey, u8); COLLECTED_TERMS_MAX]> = SmallVec::new();
+        let mut known: SmallVec<(TermKey, u8), COLLECTED_TERMS_MAX> = SmallVec::new();
         if self.terms.len() <= COLLECTED_TERMS_MAX {
             let pairs = self.terms.iter().map(|(key, _)| *key).zip(freqs);
             known.extend(pairs.filter(|(_, freq)| *freq != FREQ_SATURATED));

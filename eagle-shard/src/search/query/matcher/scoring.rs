@@ -122,7 +122,7 @@ pub(super) struct TermMatch {
 }
 
 /// Matches by rising score. So their sum does not depend on a shard's term IDs.
-pub(super) type TermMatches = SmallVec<[TermMatch; 4]>;
+pub(super) type TermMatches = SmallVec<TermMatch, 4>;
 
 /// Sorts matches. Of those of a pattern, it keeps the best.
 fn sort_matches(found: &mut TermMatches, is_pattern: bool) {
@@ -229,7 +229,7 @@ impl<'m> DocScorer<'m> {
             term_set.terms.iter().copied().for_each(look_up);
         } else {
             self.has_read_document.set(true);
-            let mut present: SmallVec<[(u32, f64); 8]> = SmallVec::new();
+            let mut present: SmallVec<(u32, f64), 8> = SmallVec::new();
             for (_, text) in self.index.texts(self.doc_id) {
                 term_set.for_each_in(&text, |term, idf| present.push((term.term_id, idf)));
             }

@@ -36,7 +36,7 @@ pub(super) struct UnionNode {
 /// The alternatives that a document may match, in their order.
 pub(super) enum PossibleNodes<'a> {
     All(slice::Iter<'a, MatchNode>),
-    Selected(&'a [MatchNode], smallvec::IntoIter<[u32; 16]>),
+    Selected(&'a [MatchNode], smallvec::IntoIter<u32, 16>),
 }
 
 impl<'a> Iterator for PossibleNodes<'a> {
@@ -113,8 +113,8 @@ impl UnionNode {
         PossibleNodes::Selected(&self.nodes, self.select(index, doc_id).into_iter())
     }
 
-    fn select(&self, index: &DocumentIndex, doc_id: u32) -> SmallVec<[u32; 16]> {
-        let mut positions = SmallVec::from_slice(&self.unkeyed);
+    fn select(&self, index: &DocumentIndex, doc_id: u32) -> SmallVec<u32, 16> {
+        let mut positions = SmallVec::from(self.unkeyed.as_slice());
         let mut look_up = |key: TermKey| {
             let pairs =
                 self.by_key[self.by_key.partition_point(|(known, _)| *known < key)..].iter();

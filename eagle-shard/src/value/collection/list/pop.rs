@@ -24,7 +24,7 @@ use crate::{
 
 /// A pop that has not been applied yet. It stays valid while other keys change and records move.
 pub(crate) struct PlannedPop {
-    pub(crate) item: SmallVec<[u8; 64]>,
+    pub(crate) item: SmallVec<u8, 64>,
     /// The most that it appends.
     pub(crate) bytes_max: usize,
     /// The length of the list, and the item's index in it.
@@ -67,7 +67,7 @@ impl Shard {
             true => record_bytes_max(key.bytes.len(), 0) + REMOVAL_BYTES_MAX,
             false => push_pop_bytes_max(key, Some(&list), &[item]),
         };
-        Ok(PlannedPop { item: SmallVec::from_slice(item), bytes_max, len, index, removal })
+        Ok(PlannedPop { item: SmallVec::from(item), bytes_max, len, index, removal })
     }
 
     /// The item at an index of a packed record, which has an id if it is a base.

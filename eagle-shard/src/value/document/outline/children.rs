@@ -38,7 +38,7 @@ pub(super) struct ContainerOutline {
     pub(super) is_object: bool,
     /// The tokens of each slot's child. 0 if the slot is empty.
     slot_tokens: Vec<u32>,
-    /// Entry `n - 1` has the totals of the slots `n - lowest_bit(n)..n`.
+    /// Entry `n - 1` has the totals of the slots `n - n.isolate_lowest_one()..n`.
     fenwick: Vec<SlotTotals>,
     totals: SlotTotals,
     /// In an object, the key hash of each slot, and the reverse.
@@ -58,10 +58,6 @@ pub(super) enum KeyLookup {
     Absent,
     /// The object has to be scanned.
     Unknown,
-}
-
-const fn lowest_bit(number: usize) -> usize {
-    number & number.wrapping_neg()
 }
 
 impl ContainerOutline {
@@ -147,10 +143,10 @@ impl ContainerOutline {
         let slot = self.slot_tokens.len();
         // The new entry also covers these earlier slots.
         let (mut covered, mut next) = (SlotTotals::default(), slot);
-        while next > slot + 1 - lowest_bit(slot + 1) {
+        while next > slot + 1 - (slot + 1).isolate_lowest_one() {
             covered.children += self.fenwick[next - 1].children;
             covered.tokens += self.fenwick[next - 1].tokens;
-            next -= lowest_bit(next);
+            next -= next.isolate_lowest_one();
         }
         self.fenwick.push(covered);
         self.slot_tokens.push(0);
@@ -228,7 +224,7 @@ impl ContainerOutline {
         let mut next = slot + 1;
         while let Some(totals) = self.fenwick.get_mut(next - 1) {
             update(totals);
-            next += lowest_bit(next);
+            next += next.isolate_lowest_one();
         }
     }
 
@@ -237,7 +233,7 @@ impl ContainerOutline {
         while slot > 0 {
             totals.children += self.fenwick[slot - 1].children;
             totals.tokens += self.fenwick[slot - 1].tokens;
-            slot -= lowest_bit(slot);
+            slot -= slot.isolate_lowest_one();
         }
         totals
     }

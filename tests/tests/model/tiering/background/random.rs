@@ -73,7 +73,6 @@ struct Fixture {
 }
 
 impl Fixture {
-    #[expect(clippy::print_stderr, reason = "the seed repeats a failure")]
     fn new(seed: u64) -> Self {
         eprintln!("EAGLE_SEED={seed}");
         let volatile = || Shard::new(config(CAPACITY_BYTES)).expect("a small shard");
@@ -185,7 +184,7 @@ impl Fixture {
             _ => {}
         }
         // A limit of this size also empties the cache.
-        host.maxmemory = Some(1 << 20).filter(|_| host.shard.is_tiered() && host.rng.u8(0..4) == 0);
+        host.maxmemory = (host.shard.is_tiered() && host.rng.u8(0..4) == 0).then_some(1 << 20);
         host.report_budget();
         host.shard.set_node_index_bytes(0, true);
         for _ in 0..3 {

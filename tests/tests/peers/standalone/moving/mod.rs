@@ -132,7 +132,6 @@ fn await_offset(replica: &ServerProcess, primary: &ServerProcess) {
     assert_eq!(conn.call(&["WAIT", "1", "0"]), RespValue::Integer(1), "{}", replica.log());
 }
 
-#[expect(clippy::print_stdout, reason = "a failure shows its seed and its step")]
 fn move_in_and_out(peer: &PeerRelease, seed: u64) {
     use MoveMethod::{Aof, Migrate, Replication, Restore, RewrittenAof, Snapshot};
     let source = peer.start(&peer.program, TempDir::new().expect("a folder"), true);

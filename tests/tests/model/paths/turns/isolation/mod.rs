@@ -200,7 +200,6 @@ fn yielding_node(rng: &mut Rng) -> PathNode {
 struct FailureContext<'c>(u64, &'c IsolationCase);
 
 impl Drop for FailureContext<'_> {
-    #[expect(clippy::print_stderr, reason = "a failure shows its case")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("EAGLE_SEED={}:\n{}", self.0, self.1);
