@@ -60,8 +60,6 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Parser;
-// Cargo.toml says why this is a dependency of the program.
-use criterion as _;
 
 /// Black-box benchmarks of EagleDB, compared with Redis and Valkey.
 #[derive(Parser)]

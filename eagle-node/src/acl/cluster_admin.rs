@@ -10,29 +10,18 @@ use eagle_shard::{call::DbId, search::IndexCatalog};
 use super::{Acl, AclUser, DEFAULT_USER};
 use crate::table::{self, FoundCommand};
 
-const SET_USER: &str = "ACL SETUSER a";
-
 fn may_run(user: &AclUser, request: &str) -> bool {
-    !user.is_disabled() && has_permission(user, request)
-}
-
-fn has_permission(user: &AclUser, request: &str) -> bool {
     let args = OwnedArgs::from_iter(request.split(' ').map(str::as_bytes));
     let FoundCommand::Command(row) = table::find(args.as_args()) else { unreachable!("a command") };
-    user.check(row, args.as_args(), DbId(0), &IndexCatalog::default()).is_ok()
+    !user.is_disabled()
+        && user.check(row, args.as_args(), DbId(0), &IndexCatalog::default()).is_ok()
 }
 
 impl Acl {
-    /// Whether the author of a change has lost `ACL SETUSER` since its command was checked. It could
-    /// otherwise undo its own revocation.
-    pub(crate) fn has_revoked_author(&self, author: &AclUser) -> bool {
-        has_permission(author, SET_USER)
-            && !self.find_same_user(author).is_some_and(|user| has_permission(user, SET_USER))
-    }
-
     /// The user of this name, if it is a cluster admin.
     pub(crate) fn cluster_admin(&self, name: &[u8]) -> Option<&AclUser> {
-        let (user, defines_users) = (self.user(name)?, |user: &AclUser| may_run(user, SET_USER));
+        let (user, defines_users) =
+            (self.user(name)?, |user: &AclUser| may_run(user, "ACL SETUSER a"));
         let is_admin = defines_users(user)
             || may_run(user, "PSYNC ? -1") && !self.users().any(|other| defines_users(other));
         is_admin.then_some(user)

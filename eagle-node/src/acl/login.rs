@@ -55,7 +55,7 @@ impl LoginRecord {
         Self { at_us, password: None }
     }
 
-    fn is_accepted_by(&self, user: &AclUser) -> bool {
+    pub(crate) fn is_accepted_by(&self, user: &AclUser) -> bool {
         self.password.as_ref().map_or(!user.is_disabled(), |hash| user.accepts_hash(hash))
     }
 }

@@ -73,10 +73,6 @@ pub enum RuleError {
     FirstArgument,
 }
 
-/// The error for a change of users whose own user was changed before it took effect.
-pub(crate) const AUTHOR_CHANGED: &str =
-    "NOPERM The user of this connection was changed while the command waited";
-
 /// Why a user cannot be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetUserError {

@@ -22,9 +22,12 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, DEFAULT_USER, NODE_USER, SetUserError},
+    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
     config::{Config, set::ConfigSetError, users},
-    core::jobs::{ClusterChange, NodeRequests, SharedChange},
+    core::{
+        author::{AuthorChanged, ChangeAuthor},
+        jobs::{ClusterChange, NodeRequests, SharedChange},
+    },
     shared::{SharedState, cluster::ClusterView},
     topology::{
         NodeId, SharedUser, SharedUsers, Topology, TopologyEntry, TopologyError, TopologyProposal,
@@ -52,8 +55,8 @@ pub(crate) enum SharingError {
     File(String),
     #[error("ERR {0}")]
     Directive(ConfigSetError),
-    #[error("{}", crate::acl::AUTHOR_CHANGED)]
-    AuthorChanged,
+    #[error("{}", .0.error_line())]
+    AuthorChanged(#[from] AuthorChanged),
     /// This node may run a release that cannot read the change.
     #[error("ERR Node {0} does not share users. Start all nodes with cluster-share-users yes")]
     NodeDoesNotShare(NodeId),
@@ -71,7 +74,7 @@ pub(crate) fn share(
     shared: &SharedState,
     cluster: &ClusterHandle,
     change: &SharedChange,
-    author: &AclUser,
+    author: &ChangeAuthor,
 ) -> Result<i64, SharingError> {
     /// Changes of users from one node would only make each other retry.
     static USERS: Mutex<()> = Mutex::new(());
@@ -85,11 +88,9 @@ pub(crate) fn share(
             // Clients load a missing script again, so it may stay on this node.
             return if is_script { Ok(0) } else { Err(SharingError::NodeDoesNotShare(node)) };
         }
-        // The author may have lost its permissions before it sent the command.
         let (_, config) = shared.config();
-        let is_revoked = author.name() != NODE_USER && config.acl.has_revoked_author(author);
-        if !is_script && (is_revoked || !config.acl.is_login_current(author)) {
-            return Err(SharingError::AuthorChanged);
+        if !is_script {
+            author.check(&config.acl)?;
         }
         let (entry, deleted) = entry_for(change, &view.topology, &config)?;
         // An entry that is too large must not even enter the log.
@@ -195,9 +196,7 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
         nodes.retain(|node| {
             let announced_ms = view.topology.announced_timeout_ms(*node);
             let timeout_ms = own_timeout_ms.max(announced_ms.unwrap_or_default());
-            let may_serve = !view.topology.slots_of(*node).is_empty()
-                || view.topology.is_migration_target(*node);
-            let lease_ms = if may_serve { timeout_ms } else { 0 };
+            let lease_ms = if view.topology.may_serve_keys(*node) { timeout_ms } else { 0 };
             start.elapsed() < Duration::from_millis(lease_ms.max(PROPAGATION_TIMEOUT_MS))
         });
         if nodes.is_empty() || is_script {

@@ -12,19 +12,21 @@ use eagle_shard::{
 
 use crate::{
     acl::{
-        AUTHOR_CHANGED, AclDenial, AclUser, DEFAULT_USER,
+        AclDenial, AclUser, DEFAULT_USER,
         log::{AclLogEntry, merge_logs},
         selector::{self, AclSelector},
     },
     config::Config,
     core::{
         Core,
+        author::{AuthorChanged, ChangeAuthor},
         call::{
             CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
             reload_config_on_core, reply_help as write_help, reply_subcommand_arity_error,
         },
         jobs::{JobTask, SharedChange},
         rpc::report::{CoreReport, ReportPayload},
+        users,
     },
     table::{FoundCommand, find, rows},
 };
@@ -35,7 +37,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         "acl|deluser",
         NodeHandler::AllCores {
             begin: deluser_begin,
-            per_core: reload_config_on_core,
+            per_core: users::load_change,
             merge: deluser_merge,
         },
     ),
@@ -46,11 +48,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("acl|list", NodeHandler::Local(list)),
     (
         "acl|load",
-        NodeHandler::AllCores {
-            begin: load_begin,
-            per_core: reload_config_on_core,
-            merge: merge_ok,
-        },
+        NodeHandler::AllCores { begin: load_begin, per_core: users::load_change, merge: merge_ok },
     ),
     ("acl|log", NodeHandler::AllCores { begin: log_begin, per_core: log_each, merge: log_merge }),
     (
@@ -65,7 +63,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         "acl|setuser",
         NodeHandler::AllCores {
             begin: setuser_begin,
-            per_core: reload_config_on_core,
+            per_core: users::load_change,
             merge: merge_ok,
         },
     ),
@@ -271,9 +269,7 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
     let rules: Vec<&[u8]> = call.args.iter().skip(3).collect();
     let name = &call.args[2];
     let with_user = |current: &Config| {
-        if !call.session.is_of_node() && current.acl.has_revoked_author(&call.session.user) {
-            return Err(AUTHOR_CHANGED.into());
-        }
+        ChangeAuthor::of(call).check(&current.acl).map_err(|error| error.error_line())?;
         let acl = current.acl.with_user(name, &rules, current.default_channel_access());
         Ok(Config { acl: acl.map_err(|error| error.error_line())?.into(), ..current.clone() })
     };
@@ -290,7 +286,7 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
 
 /// Makes a change on all nodes of the cluster or group.
 pub(super) fn share(call: &NodeCall<'_>, change: SharedChange) -> StartOutcome {
-    StartOutcome::BackgroundJob(JobTask::Share(change, call.session.user.clone()))
+    StartOutcome::BackgroundJob(JobTask::Share(change, ChangeAuthor::of(call)))
 }
 
 fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -303,14 +299,18 @@ fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
     }
     let deleted = std::cell::Cell::new(0);
     let changed = core.shared().change_config(|current| {
+        ChangeAuthor::of(call).check(&current.acl)?;
         let (acl, count) = current.acl.without_users(&names);
         deleted.set(count);
-        Ok::<_, std::convert::Infallible>(Config { acl: acl.into(), ..current.clone() })
+        Ok::<_, AuthorChanged>(Config { acl: acl.into(), ..current.clone() })
     });
     match changed {
         // The number reaches `deluser_merge` as `merge_arg`.
         Ok(()) => Ok(StartOutcome::FanOutWith(deleted.get() as i64)),
-        Err(never) => match never {},
+        Err(error) => {
+            call.reply.error_bytes(error.error_line().as_bytes());
+            Ok(StartOutcome::Replied)
+        }
     }
 }
 
@@ -322,11 +322,10 @@ fn load_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
     if core.config().aclfile.is_empty() {
         return Err(Error::Message(NO_FILE));
     }
-    let task = match core.config().cluster.shares_users() {
-        true => JobTask::Share(SharedChange::LoadUsers, call.session.user.clone()),
-        false => JobTask::LoadUsers,
-    };
-    Ok(StartOutcome::BackgroundJob(task))
+    Ok(match core.config().cluster.shares_users() {
+        true => share(call, SharedChange::LoadUsers),
+        false => StartOutcome::BackgroundJob(JobTask::LoadUsers(ChangeAuthor::of(call))),
+    })
 }
 
 fn save_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {

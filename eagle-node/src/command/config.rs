@@ -13,6 +13,7 @@ use crate::{
     },
     core::{
         Core,
+        author::ChangeAuthor,
         call::{
             CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
             reload_config_on_core, reply_help as write_help,
@@ -92,21 +93,21 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
     }
+    let configure = ConfigSetArgs {
+        pairs: call.args.from(2).into(),
+        is_local: call.session.peer.is_local(),
+        author: ChangeAuthor::of(call),
+    };
+    if core.config().shared_password(&pairs).is_some() {
+        return Ok(super::acl::share(call, SharedChange::SetPassword(configure)));
+    }
     // Some directives must first take effect outside the cores, which may fail.
-    let is_shared = core.config().shared_password(&pairs).is_some();
-    if is_shared || Config::needs_runtime(&pairs) {
-        let pairs = call.args.iter().skip(2).collect();
-        let configure = ConfigSetArgs { pairs, is_local: call.session.peer.is_local() };
-        let task = match is_shared {
-            true => JobTask::Share(SharedChange::SetPassword(configure), call.session.user.clone()),
-            false => JobTask::ConfigSet(configure),
-        };
-        return Ok(StartOutcome::BackgroundJob(task));
+    if Config::needs_runtime(&pairs) {
+        return Ok(StartOutcome::BackgroundJob(JobTask::ConfigSet(configure)));
     }
     // Other clients may change the configuration concurrently, so the change is applied to the
     // latest version.
-    let is_local = call.session.peer.is_local();
-    let changed = core.shared().change_config(|current| current.with_changes(&pairs, is_local));
+    let changed = core.shared().change_config(|current| configure.apply_to(current));
     if let Err(error) = changed {
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
         return Ok(StartOutcome::Replied);
@@ -153,10 +154,14 @@ fn unconfirmed_change(
         .then_some((name, crate::acl::login::UNCONFIRMED))
 }
 
-fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.reload_config();
+fn set_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    let mut names = call.args.iter().skip(2).step_by(2);
+    let report = match names.any(|name| name.eq_ignore_ascii_case(b"requirepass")) {
+        true => crate::core::users::load_change(core, call),
+        false => reload_config_on_core(core, call),
+    };
     log::reconfigure(core.config());
-    CoreReport { core: core.id(), payload: ReportPayload::Done }
+    report
 }
 
 fn set_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {

@@ -422,9 +422,7 @@ impl TestNode {
             let result = match &task {
                 // There is no process to reconfigure, so the change is only published.
                 JobTask::ConfigSet(configure) => shared
-                    .change_config(|current| {
-                        current.with_changes(&configure.pairs(), configure.is_local)
-                    })
+                    .change_config(|current| configure.apply_to(current))
                     .map_err(|error| format!("ERR {error}")),
                 JobTask::Cluster(changes) => changes
                     .iter()

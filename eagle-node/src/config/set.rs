@@ -29,6 +29,9 @@ pub enum ConfigSetError {
         name = String::from_utf8_lossy(.0)
     )]
     Rejected(Vec<u8>, SetFailure),
+    /// It would change the users.
+    #[error(transparent)]
+    AuthorChanged(#[from] crate::core::author::AuthorChanged),
 }
 
 /// Why a directive rejected its value.

@@ -17,10 +17,10 @@ use eagle_resp::OwnedArgs;
 use eagle_shard::{call::DbId, slot::SlotId};
 
 use crate::{
-    acl::AclUser,
+    config::{Config, set::ConfigSetError},
     core::{
-        Core, connection::Session, dispatch::context::DispatchFlow, offload::OffloadJob,
-        rpc::merge::encode_error, transaction::fan_out::FanOutKind,
+        Core, author::ChangeAuthor, connection::Session, dispatch::context::DispatchFlow,
+        offload::OffloadJob, rpc::merge::encode_error, transaction::fan_out::FanOutKind,
     },
     engine::request::RequestContext,
     origin::TurnTime,
@@ -51,11 +51,11 @@ pub enum JobTask {
     /// Write the ACL file.
     SaveUsers,
     /// Load the ACL file.
-    LoadUsers,
+    LoadUsers(Box<ChangeAuthor>),
     /// Raise the feature version.
     FinalizeUpgrade,
-    /// Change users or scripts on all nodes of the cluster or failover group, as this user.
-    Share(SharedChange, Arc<AclUser>),
+    /// Change users or scripts on all nodes of the cluster or failover group.
+    Share(SharedChange, Box<ChangeAuthor>),
     /// Change the function libraries, and persist them.
     ChangeLibraries(LibraryChange),
     /// Change the definitions of search indexes with a command, and persist them.
@@ -181,9 +181,23 @@ pub struct ConfigSetArgs {
     pub pairs: OwnedArgs,
     /// Whether the client is on this host.
     pub is_local: bool,
+    /// The client, since `requirepass` changes the users.
+    pub author: Box<ChangeAuthor>,
 }
 
 impl ConfigSetArgs {
+    /// The configuration with these directives.
+    ///
+    /// # Errors
+    /// If one is refused, or would change the users without the author's permission.
+    pub fn apply_to(&self, current: &Config) -> Result<Config, ConfigSetError> {
+        let changed = current.with_changes(&self.pairs(), self.is_local)?;
+        if !Arc::ptr_eq(&changed.acl, &current.acl) {
+            self.author.check(&current.acl)?;
+        }
+        Ok(changed)
+    }
+
     /// The names and values as pairs.
     pub fn pairs(&self) -> Vec<(&[u8], &[u8])> {
         let args = self.pairs.as_args();

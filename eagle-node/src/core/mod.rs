@@ -20,6 +20,7 @@
 //! - A connection executes at most its quota per turn, which is one iteration of the event loop
 //!   ([`connection::fairness`]).
 
+pub mod author;
 pub mod blocked;
 pub mod call;
 pub mod cluster;

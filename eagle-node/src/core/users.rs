@@ -18,11 +18,12 @@ use crate::{
     config::Config,
     core::{
         Core,
-        call::NodeCall,
+        call::{CoreCall, NodeCall, reload_config_on_core},
         cluster::failover_group,
         connection::{Session, StopReason, client_info, state::UserState},
         dispatch::context::DispatchFlow,
         hold,
+        rpc::report::CoreReport,
     },
     origin::{ConnId, TurnTime},
     table::{self, CommandRow},
@@ -85,7 +86,7 @@ pub(super) fn review_sessions(core: &mut Core, before: &acl::Acl) {
     for session in core.sessions.all.connections_mut() {
         let changes_users = |spec: &CommandSpec| spec.traits.contains(CommandTraits::CHANGES_USERS);
         let is_author = session.activity.last_command.is_some_and(changes_users);
-        let keeps_permissions = session.is_in_transaction() && !is_author;
+        let keeps_permissions = session.is_in_transaction();
         let after_replies = match review(session, &core.config, before, keeps_permissions) {
             SessionVerdict::Stays => continue,
             // The replication thread would go on sending it the stream.
@@ -103,6 +104,21 @@ pub(super) fn review_sessions(core: &mut Core, before: &acl::Acl) {
     if before.default_user().is_provisional {
         core.resume_paused_clients();
     }
+}
+
+/// The per-core handler of a command that has changed the users. As in Redis, its own transaction
+/// goes on with the new permissions.
+pub(crate) fn load_change(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    let report = reload_config_on_core(core, call);
+    if call.from == core.id
+        && let Some(mut author) = core.sessions.take(call.conn)
+    {
+        if author.is_in_transaction() {
+            review(&mut author, &core.config, &core.config.acl, false);
+        }
+        core.sessions.put_back(author);
+    }
+    report
 }
 
 /// Applies the changes of the users that a transaction has missed.

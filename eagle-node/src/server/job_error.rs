@@ -11,6 +11,7 @@ use crate::{
         sharing::SharingError,
     },
     config::set::ConfigSetError,
+    core::author::AuthorChanged,
     datadir::{functions::LibraryChangeError, index_definitions::DefinitionChangeError},
     replication::replica::RoleChangeError,
 };
@@ -31,6 +32,8 @@ pub(super) enum JobError {
          information"
     )]
     SaveUsers,
+    #[error("{}", .0.error_line())]
+    AuthorChanged(#[from] AuthorChanged),
     #[error("ERR no cluster")]
     NoCluster,
     #[error("ERR no thread for it: {0}")]

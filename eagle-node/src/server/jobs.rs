@@ -304,7 +304,10 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         JobTask::ChangeLibraries(change) => {
             functions::change(shared, change).map_err(JobError::Libraries)
         }
-        JobTask::LoadUsers => shared.change_config(users::load).map_err(JobError::LoadUsers),
+        JobTask::LoadUsers(author) => shared.change_config(|current| {
+            author.check(&current.acl)?;
+            users::load(current).map_err(JobError::LoadUsers)
+        }),
     };
     done.map(|()| 0)
 }

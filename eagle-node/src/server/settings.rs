@@ -109,7 +109,7 @@ impl ProcessSettings<'_> {
         directory: Option<&Path>,
     ) -> Result<(), ConfigSetError> {
         let changed = |current: &Config| {
-            let mut changed = current.with_changes(pairs, args.is_local)?;
+            let mut changed = args.apply_to(current)?;
             if let Some(directory) = directory {
                 changed.dir = directory.display().to_string();
                 // A data directory that was renamed gets its new path this way.
@@ -119,7 +119,7 @@ impl ProcessSettings<'_> {
                     data_dir.clone_from(&changed.dir);
                 }
             }
-            Ok(changed)
+            Ok::<_, ConfigSetError>(changed)
         };
         let (_, current) = self.handles.shared.config();
         let next = changed(&current)?;

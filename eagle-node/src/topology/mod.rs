@@ -262,6 +262,12 @@ impl Topology {
         others.find(|other| is_same(&other.addresses)).map(|other| other.id)
     }
 
+    /// Whether a node owns or imports a slot. It then needs a lease for the shared users.
+    #[must_use]
+    pub fn may_serve_keys(&self, node: NodeId) -> bool {
+        !self.slots_of(node).is_empty() || self.is_migration_target(node)
+    }
+
     /// Whether a slot migrates to this node. Then it may hold keys although it owns no slot.
     #[must_use]
     pub fn is_migration_target(&self, node: NodeId) -> bool {

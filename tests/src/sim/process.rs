@@ -149,9 +149,7 @@ impl SimNode {
         let shared = Arc::clone(self.cores[0].shared());
         match task {
             JobTask::ConfigSet(configure) => shared
-                .change_config(|current| {
-                    current.with_changes(&configure.pairs(), configure.is_local)
-                })
+                .change_config(|current| configure.apply_to(current))
                 .map_err(|error| format!("ERR {error}")),
             JobTask::ReplicaOf { primary, .. } => {
                 primary.clone_into(&mut self.process.replica_of);

@@ -164,6 +164,43 @@ fn a_revoked_administrator_does_not_undo_its_revocation() {
 }
 
 #[test]
+fn a_running_transaction_changes_no_users_once_it_has_lost_that_permission() {
+    let cases = [
+        ("ACL SETUSER new", "-acl|setuser"),
+        ("ACL SETUSER app on", "off"),
+        ("ACL DELUSER old", "-acl|deluser"),
+        ("CONFIG SET requirepass new", "-config"),
+        ("CONFIG SET requirepass new tcp-keepalive 9", "-config"),
+    ];
+    for seed in seeds(0..12) {
+        for (change, rule) in cases {
+            for (rule, is_refused) in [(rule, true), ("-acl|load", false)] {
+                let mut node = TwoClients::new(seed);
+                node.call("ACL SETUSER old");
+                node.start(node.app, &format!("MULTI; {SLOW_SCRIPT} 0; {change}; EXEC"));
+                node.call(&format!("ACL SETUSER app {rule}"));
+                let before = node.call("ACL LIST");
+                let replies = node.finish();
+                assert_eq!(replies.contains("was changed"), is_refused, "seed {seed}: {replies}");
+                assert_eq!(node.call("ACL LIST") == before, is_refused, "seed {seed}: {change}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_transaction_that_changes_its_own_user_goes_on_with_the_new_permissions() {
+    for seed in seeds(0..12) {
+        let mut node = TwoClients::new(seed);
+        let requests = "MULTI; ACL SETUSER app -get; GET a; ACL SETUSER app +get; GET a; EXEC";
+        node.start(node.app, requests);
+        let denial = "-NOPERM User app has no permissions to run the 'get' command";
+        let (replies, end) = (node.finish(), format!("{denial}\r\n+OK\r\n_\r\n+OK\r\n"));
+        assert!(replies.ends_with(&end), "seed {seed}: {replies}");
+    }
+}
+
+#[test]
 fn a_denied_command_does_not_affect_those_that_wait_with_it() {
     // Pipelined commands of several shards lock their keys together.
     for seed in seeds(0..12) {

@@ -582,7 +582,13 @@ impl Core {
         uses_data
             && settings.shares_users()
             && slots.refreshed_us > slots.lease_until_us
-            && !view.topology.slots_of(view.me).is_empty()
+            && view.topology.may_serve_keys(view.me)
+    }
+
+    /// Whether a change of the shared users would still wait for this node.
+    pub(crate) fn has_user_lease(&self, now: TurnTime) -> bool {
+        self.slot_view.as_ref().is_some_and(|slots| now.mono_us <= slots.lease_until_us)
+            && self.cluster().is_some_and(|(view, _)| view.topology.may_serve_keys(view.me))
     }
 
     /// Whether a command waits instead of getting this reply, because its slot is changing owners.

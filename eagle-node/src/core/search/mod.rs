@@ -64,6 +64,8 @@ use crate::{
     topology::NodeId,
 };
 
+const USERS_UNCONFIRMED: &str = "CLUSTERDOWN This node has not caught up with the shared users";
+
 /// The timeout for another node's response, in milliseconds.
 const NODE_TIMEOUT_MS: u64 = 5_000;
 
@@ -241,13 +243,8 @@ impl Core {
                                    or script";
             return session.reply_error(NOT_IN_TRANSACTION);
         }
-        // Other nodes have the writes from after a change of users. Only a primary has a lease.
-        if self.may_have_revoked(session, context.now)
-            && self.cluster().is_some_and(|(view, _)| view.topology.slots_of(view.me).is_empty())
-            && !self.search_targets().1.is_empty()
-        {
-            return session
-                .reply_error("CLUSTERDOWN This node has not caught up with the shared users");
+        if self.may_search_later_writes(session, context.now) {
+            return session.reply_error(USERS_UNCONFIRMED);
         }
         let local: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
         if !self.has_credit_for_all(session, &local) {
@@ -264,6 +261,13 @@ impl Core {
         let fan_out = self.begin_fan_out(session, &context, plan, 0, true);
         self.send_search_requests(fan_out, requests, context.now);
         DispatchFlow::Stop
+    }
+
+    /// Whether other nodes may have writes from after a revocation that this node does not know.
+    fn may_search_later_writes(&self, session: &Session, now: TurnTime) -> bool {
+        self.may_have_revoked(session, now)
+            && !self.has_user_lease(now)
+            && !self.search_targets().1.is_empty()
     }
 
     /// Serves another node's search request: `#search cores request ...`.
@@ -428,6 +432,8 @@ impl Core {
             Vec::new()
         } else if let Some(error) = error {
             error
+        } else if self.sessions.get(conn).is_some_and(|it| self.may_search_later_writes(it, now)) {
+            encode_error(USERS_UNCONFIRMED)
         } else if !search.is_nested
             // The name of the index may refer to other keys by now.
             && let Some(rejection) = self.fan_out_denial_reply(conn, index, now)

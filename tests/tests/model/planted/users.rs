@@ -153,4 +153,24 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         mutated: "IndexDefinition::parse(args, 0)",
         found_by: COMMAND_TABLE,
     },
+    SourceMutation {
+        name: "a revoked author changes the users",
+        file: "eagle-node/src/core/author.rs",
+        original: "is_permitted.then_some(())",
+        mutated: "(is_permitted || true).then_some(())",
+        found_by: DetectingTest {
+            name: "revocation::a_running_transaction_changes_no_users_once_it_has_lost_that_permission",
+            ..WAITING_COMMANDS
+        },
+    },
+    SourceMutation {
+        name: "a transaction keeps the permissions that it has revoked itself",
+        file: "eagle-node/src/core/users.rs",
+        original: "if author.is_in_transaction() {",
+        mutated: "if false {",
+        found_by: DetectingTest {
+            name: "revocation::a_transaction_that_changes_its_own_user_goes_on_with_the_new_permissions",
+            ..WAITING_COMMANDS
+        },
+    },
 ];

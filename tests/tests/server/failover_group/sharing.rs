@@ -277,3 +277,33 @@ fn a_change_of_users_waits_for_a_primary_that_was_silent_before() {
     cluster.nodes[2].process.signal("CONT");
     assert!(!is_early || reply != "OK");
 }
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn a_node_without_a_leader_keeps_its_imported_keys_and_its_searches_from_old_users() {
+    // It owns no slot. A change of the users waits for it only as long as its lease lasts.
+    let cluster = TestCluster::start(4, &["--cluster-share-users", "yes"]);
+    cluster.create(3);
+    cluster.await_voters(3);
+    let call = |node: &ClusterNode, line: &str| {
+        Connection::open(node.process.address(), PATIENCE).expect("it listens").text(line)
+    };
+    let (source, target) = (&cluster.nodes[0], &cluster.nodes[3]);
+    assert_eq!(call(source, "FT.CREATE i SCHEMA t TEXT"), "OK");
+    let port = source.process.port();
+    assert_eq!(call(target, &format!("CLUSTER MEET 127.0.0.1 {port}")), "OK");
+    let import = format!("CLUSTER SETSLOT 0 IMPORTING {}", call(source, "CLUSTER MYID"));
+    let await_reply = |line: &str, expected: &str| {
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while !call(target, line).starts_with(expected) {
+            assert!(std::time::Instant::now() < deadline, "{line}: {}", call(target, line));
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+    };
+    await_reply(&import, "OK");
+    await_reply("FT.SEARCH i *", "0");
+    target.set_node_timeout(1_000);
+    cluster.nodes[..3].iter().for_each(|node| node.process.signal("STOP"));
+    await_reply("FLUSHALL", "CLUSTERDOWN");
+    assert!(call(target, "FT.SEARCH i *").starts_with("CLUSTERDOWN"));
+}
