@@ -4,7 +4,11 @@
 //! From: Wing and Gong, "Testing and verifying concurrent objects", 1993. States that have failed
 //! before are skipped as in Lowe, "Testing for linearizability", 2017.
 
-use std::{cmp::Reverse, collections::HashSet};
+use std::{
+    cmp::Reverse,
+    collections::{HashMap, HashSet},
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+};
 
 use eagle_resp::RespValue;
 
@@ -20,8 +24,32 @@ use crate::{
     statistics,
 };
 
-/// How many operations a search may try on the model before it is inconclusive.
-const STEPS_MAX: usize = 2000;
+/// How many operations a search may try before it is inconclusive.
+const STEPS_MAX: usize = 60_000;
+/// An operation that must run on the model counts as so many.
+const MODEL_STEP_COST: usize = 30;
+
+/// Identifies a state of the cell.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum StateId {
+    /// A hash of its audit. That is dear, and most searches need none, so it is only taken after
+    /// the first dead end.
+    Audited(u64),
+    /// A number that no other state has.
+    Numbered(usize),
+}
+
+/// The entries that are done, the state after them, and the numbers of losses and messages.
+type SearchPoint = (Vec<bool>, StateId, Vec<usize>);
+
+/// What the model does for an entry in some state.
+#[derive(Clone)]
+struct ModelTransition {
+    /// How its reply differs from that of the server.
+    mismatch: Option<String>,
+    messages: ChannelMessages,
+    next: StateId,
+}
 
 /// Why a search ends before it has tried all orders.
 enum EarlyEnd {
@@ -53,7 +81,7 @@ pub(crate) fn judge(
         statistics::add("searches", u64::from(number <= cell.last_round));
         let likely = likely_entries(&entries);
         let attempts = likely.iter().map(|it| (it, STEPS_MAX / 4)).chain([(&entries, STEPS_MAX)]);
-        let mut outcome = Ok(());
+        let (mut outcome, mut transitions) = (Ok(()), HashMap::new());
         for (entries, steps_left) in attempts {
             let mut search = OrderSearch {
                 done: vec![false; entries.len()],
@@ -63,7 +91,10 @@ pub(crate) fn judge(
                 round,
                 path: path.clone(),
                 heard: heard.clone(),
-                failed: None,
+                state: StateId::Numbered(usize::MAX),
+                model_state: StateId::Numbered(usize::MAX),
+                transitions: &mut transitions,
+                visited: None,
                 steps_left,
                 has_fitted: vec![false; entries.len()],
                 mismatches: Vec::new(),
@@ -71,6 +102,7 @@ pub(crate) fn judge(
             search.model.add_messages(&mut ChannelMessages::new());
             outcome = match search.extend(&ChannelMessages::new(), &round.losses) {
                 Ok(true) => {
+                    search.select_state();
                     (path, outcome) = (search.path, Ok(()));
                     break;
                 }
@@ -200,9 +232,13 @@ struct OrderSearch<'a> {
     /// The writes so far, since the cell's creation.
     path: Vec<ModelStep>,
     heard: Option<ChannelMessages>,
-    /// The states from which no order continues. They are dear, and most searches need none, so
-    /// they are kept only after the first failure.
-    failed: Option<HashSet<(Vec<bool>, Vec<u8>)>>,
+    /// The state after `path`, and the one that the model has.
+    state: StateId,
+    model_state: StateId,
+    /// By audited state and entry. Many orders pass through the same few states.
+    transitions: &'a mut HashMap<(StateId, usize), ModelTransition>,
+    /// The points that have been reached since the first dead end.
+    visited: Option<HashSet<SearchPoint>>,
     steps_left: usize,
     has_fitted: Vec<bool>,
     /// Each has the index of its entry, and the number of operations before it.
@@ -216,6 +252,9 @@ impl OrderSearch<'_> {
         sent: &ChannelMessages,
         losses: &[PermittedLoss],
     ) -> Result<bool, EarlyEnd> {
+        if !self.is_new_point(sent, losses) {
+            return Ok(false);
+        }
         let before = losses.first().map_or(u64::MAX, |loss| loss.at);
         let open = (0..self.entries.len()).filter(|at| !self.done[*at]);
         let open: Vec<usize> = open.filter(|at| self.entries[*at].record.sent < before).collect();
@@ -235,7 +274,7 @@ impl OrderSearch<'_> {
         {
             return Ok(true);
         }
-        self.failed.get_or_insert_default();
+        self.visited.get_or_insert_default();
         Ok(false)
     }
 
@@ -262,7 +301,7 @@ impl OrderSearch<'_> {
             (!record(*at).operation.is_read, record(*at).is_optional, record(*at).ended)
         });
         for at in choices {
-            let Some(sent) = self.try_entry(at, sent)? else { continue };
+            let Some((next, sent)) = self.try_entry(at, sent)? else { continue };
             // A read or a failure that fits now changes nothing, so no other choice is better.
             let has_failed =
                 entries[at].result.as_ref().is_some_and(is_failure) && !record(at).is_optional;
@@ -272,12 +311,12 @@ impl OrderSearch<'_> {
                 return if is_final { Err(EarlyEnd::Refuted) } else { Ok(is_found) };
             }
             self.path.push(entries[at].replay.clone());
-            let done = Vec::from_iter(earlier(at).chain([at]));
-            if self.is_new_state(&done, &sent) && self.extend_without(&done, &sent, losses)? {
+            let previous = std::mem::replace(&mut self.state, next);
+            if self.extend_without(&Vec::from_iter(earlier(at).chain([at])), &sent, losses)? {
                 return Ok(true);
             }
             self.path.pop();
-            self.model.forget_state();
+            self.state = previous;
         }
         let is_skipped = |at: &usize| *at == due || record(due).ends_prefix && follows(*at, due);
         let skipped = Vec::from_iter(open.iter().copied().filter(is_skipped));
@@ -309,52 +348,95 @@ impl OrderSearch<'_> {
         Ok(is_found)
     }
 
-    /// Runs an operation on the model. If it fits, returns the messages up to its end.
+    /// If an entry fits, returns the state and the messages at its end.
     fn try_entry(
         &mut self,
         at: usize,
         sent: &ChannelMessages,
-    ) -> Result<Option<ChannelMessages>, EarlyEnd> {
-        self.steps_left = self.steps_left.checked_sub(1).ok_or(EarlyEnd::TooManySteps)?;
-        statistics::count("steps of the model");
-        let SearchEntry { record, step, result, .. } = &self.entries[at];
-        let (wanted, mut sent) = (self.model.run(&self.path, step), sent.clone());
-        let mut mismatch =
-            result.as_ref().and_then(|got| replies::difference(&record.operation, got, &wanted));
-        // A key of another type does not wake a blocked client.
-        if record.was_blocked && matches!(replies::parts(&wanted), [RespValue::Error(_)]) {
-            mismatch = None;
+    ) -> Result<Option<(StateId, ChannelMessages)>, EarlyEnd> {
+        self.audit_state();
+        let known = self.transitions.get(&(self.state, at)).cloned();
+        let cost = if known.is_some() { 1 } else { MODEL_STEP_COST };
+        self.steps_left = self.steps_left.checked_sub(cost).ok_or(EarlyEnd::TooManySteps)?;
+        let ModelTransition { mismatch, messages, next } =
+            known.unwrap_or_else(|| self.run_entry(at));
+        let (record, mut sent) = (&self.entries[at].record, sent.clone());
+        // It may as well be skipped.
+        if record.is_optional && !record.ends_prefix && next == self.state && messages.is_empty() {
+            return Ok(None);
         }
-        if let Some(heard) = self.heard.as_ref().filter(|_| !record.operation.is_read) {
-            self.model.add_messages(&mut sent);
-            mismatch = mismatch.or_else(|| message_mismatch(&sent, heard, false));
+        for (channel, messages) in messages {
+            sent.entry(channel).or_default().extend(messages);
         }
-        let Some(mismatch) = mismatch else {
+        let of_messages = || message_mismatch(&sent, self.heard.as_ref()?, false);
+        let Some(mismatch) = mismatch.or_else(of_messages) else {
             self.has_fitted[at] = true;
-            return Ok(Some(sent));
+            return Ok(Some((next, sent)));
         };
-        if !record.operation.is_read && !is_failure(&wanted) {
-            self.model.forget_state();
-        }
         if !record.is_optional {
             self.note(at, format!("{mismatch} (sent at {})", record.sent));
         }
         Ok(None)
     }
 
-    fn is_new_state(&mut self, last: &[usize], sent: &ChannelMessages) -> bool {
-        let Some(failed) = &mut self.failed else { return true };
+    fn run_entry(&mut self, at: usize) -> ModelTransition {
+        statistics::count("steps of the model");
+        let SearchEntry { record, step, result, .. } = &self.entries[at];
+        self.select_state();
+        let (wanted, mut messages) = (self.model.run(&self.path, step), ChannelMessages::new());
+        // A key of another type does not wake a blocked client.
+        let is_blocked =
+            record.was_blocked && matches!(replies::parts(&wanted), [RespValue::Error(_)]);
+        let got = result.as_ref().filter(|_| !is_blocked);
+        let mismatch = got.and_then(|got| replies::difference(&record.operation, got, &wanted));
+        if self.heard.is_some() && !record.operation.is_read {
+            self.model.add_messages(&mut messages);
+        }
+        if !record.operation.is_read && !is_failure(&wanted) {
+            self.model_state = match self.visited.is_some() && mismatch.is_none() {
+                true => self.audit_model(),
+                false => StateId::Numbered(self.steps_left),
+            };
+        }
+        let transition = ModelTransition { mismatch, messages, next: self.model_state };
+        if self.visited.is_some() {
+            self.transitions.insert((self.state, at), transition.clone());
+        }
+        transition
+    }
+
+    /// Makes the model run its next step in the current state.
+    fn select_state(&mut self) {
+        if std::mem::replace(&mut self.model_state, self.state) != self.state {
+            self.model.forget_state();
+        }
+    }
+
+    /// After the first dead end, identifies the current state by its audit.
+    fn audit_state(&mut self) {
+        if self.visited.is_some() && matches!(self.state, StateId::Numbered(_)) {
+            self.select_state();
+            self.state = self.audit_model();
+            self.model_state = self.state;
+        }
+    }
+
+    fn audit_model(&mut self) -> StateId {
         let reads = self.cell.audit().into_iter().flat_map(|audit| audit.commands);
         let audit = CellOperation {
             db: self.cell.first_db(),
             ..CellOperation::new(None, RequestForm::Exec, reads.collect())
         };
         let state = self.model.run(&self.path, &ModelStep::new(audit, self.round.wall_ms));
-        let mut state = crc32fast::hash(&replies::sort_key(&state)).to_le_bytes().to_vec();
-        state.extend(sent.values().map(|messages| messages.len() as u8));
-        let mut done = self.done.clone();
-        last.iter().for_each(|at| done[*at] = true);
-        failed.insert((done, state))
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        StateId::Audited(hasher.hash_one(replies::sort_key(&state)))
+    }
+
+    fn is_new_point(&mut self, sent: &ChannelMessages, losses: &[PermittedLoss]) -> bool {
+        self.audit_state();
+        let counts = [losses.len()].into_iter().chain(sent.values().map(Vec::len));
+        let point = || (self.done.clone(), self.state, counts.collect());
+        self.visited.as_mut().is_none_or(|visited| visited.insert(point()))
     }
 
     fn note(&mut self, at: usize, mismatch: String) {
