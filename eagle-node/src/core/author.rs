@@ -1,7 +1,8 @@
-//! The client that changes users.
+//! The client that changes the users, or proposes a change of its cluster.
 //!
 //! **A change of the users is checked against the users that it changes.** Its command may have
 //! been checked against older ones, and a revoked administrator could then undo its revocation.
+//! A node whose shared users may be outdated proposes other changes only once it has caught up.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ impl AuthorChanged {
     }
 }
 
-/// A client, with its command that may change the users.
+/// A client, with its command.
 #[derive(Clone, Debug)]
 pub struct ChangeAuthor {
     user: Arc<AclUser>,
@@ -34,9 +35,10 @@ pub struct ChangeAuthor {
     /// Its login, if `user` still accepts that. If it is lost now, the client may have been killed.
     login: Option<LoginRecord>,
     row: &'static CommandRow,
-    /// The command and its subcommand.
-    name: OwnedArgs,
+    args: OwnedArgs,
     db: DbId,
+    /// The monotonic time of the command.
+    pub(crate) sent_us: u64,
 }
 
 impl ChangeAuthor {
@@ -46,7 +48,8 @@ impl ChangeAuthor {
             user_id: call.session.access.user_id,
             login: call.session.login_record().filter(|it| it.is_accepted_by(&call.session.user)),
             row: table::row(call.spec),
-            name: call.args.iter().take(2).collect(),
+            args: call.args.into(),
+            sent_us: call.now.mono_us,
             db: call.session.db,
         })
     }
@@ -58,7 +61,7 @@ impl ChangeAuthor {
                 && self.login.is_none_or(|login| login.is_accepted_by(user))
                 && acl.is_login_current(&self.user)
                 && user
-                    .check(self.row, self.name.as_args(), self.db, &IndexCatalog::default())
+                    .check(self.row, self.args.as_args(), self.db, &IndexCatalog::default())
                     .is_ok()
         };
         let is_permitted =

@@ -52,6 +52,8 @@ pub enum JobTask {
     SaveUsers,
     /// Load the ACL file.
     LoadUsers(Box<ChangeAuthor>),
+    /// Run a job once the node has caught up with the shared users, if those permit its command.
+    AfterCatchUp(Box<Self>, Box<ChangeAuthor>),
     /// Raise the feature version.
     FinalizeUpgrade,
     /// Change users or scripts on all nodes of the cluster or failover group.
@@ -172,6 +174,22 @@ pub enum ClusterChange {
     Handover,
     /// Let any in-sync replica of the failover group become its primary in an orderly handover.
     GroupFailover,
+}
+
+impl JobTask {
+    /// Whether it proposes a change that needs a leader anyway. A failover may have to do without.
+    pub(crate) fn needs_leader(&self, config: &Config) -> bool {
+        let needs_leader = |change: &ClusterChange| match change {
+            ClusterChange::Propose(entry) => !matches!(entry, TopologyEntry::ElectPrimary { .. }),
+            _ => false,
+        };
+        match self {
+            Self::Cluster(changes) => changes.iter().any(needs_leader),
+            Self::ClusterIfEmpty { cluster_change, .. } => needs_leader(cluster_change),
+            Self::ChangeIndexDefinitions(_) => config.cluster.is_enabled,
+            _ => false,
+        }
+    }
 }
 
 /// The directives of a `CONFIG SET`.

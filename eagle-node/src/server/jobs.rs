@@ -5,7 +5,11 @@
 //! I/O runs on a separate thread, because a hung disk must not block the main thread, which pings
 //! systemd's watchdog.
 
-use std::sync::{Arc, Mutex, PoisonError, mpsc::Sender};
+use std::{
+    sync::{Arc, Mutex, PoisonError, mpsc::Sender},
+    thread,
+    time::{Duration, Instant},
+};
 
 use super::{job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings, upgrade};
 use crate::{
@@ -105,6 +109,9 @@ impl SubmittedJob {
     }
 }
 
+/// How long a proposal waits for a leader to confirm the shared users.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Runs a job that may block, on the job's own thread.
 fn run_blocking_job(
     task: &JobTask,
@@ -119,6 +126,17 @@ fn run_blocking_job(
         JobTask::Share(change, author) => {
             let cluster = context.cluster.as_ref().ok_or(JobError::NoCluster)?;
             return sharing::share(shared, cluster, change, author).map_err(JobError::Sharing);
+        }
+        JobTask::AfterCatchUp(task, author) => {
+            let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+            while !shared.cluster.are_users_confirmed(author.sent_us) {
+                if Instant::now() > deadline {
+                    return Err(JobError::NotCaughtUp);
+                }
+                thread::sleep(CATCH_UP_TIMEOUT / 400);
+            }
+            author.check(&shared.config().1.acl)?;
+            return run_blocking_job(task, shared, context);
         }
         JobTask::FinalizeUpgrade => {
             upgrade::finalize(shared, context.cluster.as_deref()).map_err(JobError::Finalize)?;
@@ -267,6 +285,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         | JobTask::QueryNodes(_)
         | JobTask::Cluster(_)
         | JobTask::Share(..)
+        | JobTask::AfterCatchUp(..)
         | JobTask::FinalizeUpgrade
         | JobTask::ImportSlots { .. }
         | JobTask::AwaitSlotMigration(_)

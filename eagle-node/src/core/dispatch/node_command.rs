@@ -11,9 +11,11 @@ use super::{SCRATCH_CAPACITY_MAX, context::DispatchFlow};
 use crate::{
     core::{
         Core,
+        author::ChangeAuthor,
         call::{NodeCall, NodeHandler, StartOutcome},
         connection::{Session, StopReason, connection_span},
         dispatch::checks::error_line,
+        jobs::JobTask,
         transaction::key_analysis::KeyScope,
     },
     engine::request::RequestMeta,
@@ -56,6 +58,7 @@ impl Core {
                 begin(self, &mut call)
             }
         };
+        let result = result.map(|outcome| self.defer_unconfirmed_change(outcome, &call));
         let is_truncated = call.reply.is_truncated();
         let flow = match result {
             Ok(StartOutcome::Replied) if is_truncated => {
@@ -71,6 +74,25 @@ impl Core {
             self.reply_scratch = out;
         }
         flow
+    }
+
+    /// Makes a proposal wait for the shared users if its login may have been revoked. Otherwise it
+    /// would commit when a partition ends. A provisional user may have to repair a node without a
+    /// leader.
+    fn defer_unconfirmed_change(&self, outcome: StartOutcome, call: &NodeCall<'_>) -> StartOutcome {
+        match outcome {
+            StartOutcome::BackgroundJob(task)
+                if task.needs_leader(&self.config)
+                    && !call.session.user.is_provisional
+                    && self.may_have_revoked(call.session, call.now) =>
+            {
+                StartOutcome::BackgroundJob(JobTask::AfterCatchUp(
+                    task.into(),
+                    ChangeAuthor::of(call),
+                ))
+            }
+            outcome => outcome,
+        }
     }
 
     /// Acts on the outcome of a handler. `reply` is what the handler has written.

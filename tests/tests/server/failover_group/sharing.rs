@@ -280,7 +280,7 @@ fn a_change_of_users_waits_for_a_primary_that_was_silent_before() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn a_node_without_a_leader_keeps_its_imported_keys_and_its_searches_from_old_users() {
+fn an_importing_node_without_a_leader_refuses_flushes_searches_and_proposals() {
     // It owns no slot. A change of the users waits for it only as long as its lease lasts.
     let cluster = TestCluster::start(4, &["--cluster-share-users", "yes"]);
     cluster.create(3);
@@ -306,4 +306,6 @@ fn a_node_without_a_leader_keeps_its_imported_keys_and_its_searches_from_old_use
     cluster.nodes[..3].iter().for_each(|node| node.process.signal("STOP"));
     await_reply("FLUSHALL", "CLUSTERDOWN");
     assert!(call(target, "FT.SEARCH i *").starts_with("CLUSTERDOWN"));
+    // It is not proposed, so it cannot commit later.
+    assert!(call(target, "CLUSTER SETSLOT 0 STABLE").ends_with("has not caught up with it"));
 }
