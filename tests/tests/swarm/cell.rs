@@ -56,7 +56,10 @@ impl KeyCell {
         themes.extend(extras.into_iter().filter(|_| first.create.is_some()));
         // The model repeats a cell's whole history, which is slow for changes of definitions.
         let may_last = themes.iter().all(|theme| theme.cell_reads.is_empty());
-        let rounds = if recipe.has("short-lives") {
+        let rounds = if first.name == "hyperloglogs" {
+            // The next round would need an exact audit.
+            0
+        } else if recipe.has("short-lives") {
             2
         } else if may_last && (recipe.has("expiry") || rng.u8(..3) == 0) {
             rng.usize(..3).min(1) + usize::from(recipe.has("light-load"))
@@ -81,6 +84,11 @@ impl KeyCell {
 
     pub(crate) fn has(&self, theme: &str) -> bool {
         self.themes.iter().any(|own| own.name == theme)
+    }
+
+    /// Whether its audit tells all states apart. A HyperLogLog only shows its estimate.
+    pub(crate) fn has_exact_audit(&self) -> bool {
+        !self.has("hyperloglogs")
     }
 
     pub(crate) fn all_keys(&self) -> Vec<&String> {
@@ -239,7 +247,7 @@ impl KeyCell {
         let mut audit = Vec::from_iter(
             of_keys.into_iter().chain(others).map(|it| CellOperation { is_read: true, ..it }),
         );
-        audit.last_mut().expect("a cell has state").ends_audit = true;
+        audit.last_mut().expect("a cell has state").ends_audit = self.has_exact_audit();
         audit
     }
 }

@@ -64,8 +64,11 @@ const WHOLE_KEYSPACE: &str = "keys scan randomkey";
 const EXCLUDED_OPTIONS: &str = "BYLEX ~ ANY BY $ + ENTRIESREAD ENTRIESADDED";
 
 /// Commands and options that only the worlds with an ingredient have.
-const NEEDS: [(&str, &str); 2] =
-    [("IDMP IDMPAUTO XIDMPRECORD", "idempotent-adds"), ("TS.CREATERULE", "compaction-rules")];
+const NEEDS: [(&str, &str); 3] = [
+    ("IDMP IDMPAUTO XIDMPRECORD", "idempotent-adds"),
+    ("TS.CREATERULE", "compaction-rules"),
+    ("PUBLISH", "message-order"),
+];
 
 /// The samples that all themes share. They come before those of a registered type.
 const SAMPLES: ArgumentSamples = &[
@@ -167,7 +170,6 @@ impl CommandMix {
                 && !is_message(command)
                 && !command.spec.flags.contains(CommandFlags::READONLY);
             is_definition && (is_shared || !self.recipe.has("definitions-in-transactions"))
-                || is_message(command) && !self.recipe.has("message-order")
         };
         if let Some(at) = commands.iter().position(is_separate) {
             (form, commands) = (RequestForm::Plain, vec![commands.swap_remove(at)]);

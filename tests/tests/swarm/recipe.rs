@@ -339,6 +339,15 @@ impl WorldRecipe {
         self.ingredients.contains(name)
     }
 
+    /// Each of its events with its shape, and with each event and feature.
+    pub(crate) fn pairs(&self) -> Vec<(&'static str, &'static str)> {
+        let events = || all_events().map(|event| event.name).filter(|name| self.has(name));
+        let shape = SHAPES.iter().map(|row| row.0).find(|name| self.has(name)).unwrap_or_default();
+        let features = FEATURES.iter().map(|row| row.0).filter(|name| self.has(name));
+        let others = Vec::from_iter(events().chain(features).chain([shape]));
+        events().flat_map(|event| others.iter().map(move |other| (event, *other))).collect()
+    }
+
     pub(crate) fn has_any(&self, names: &str) -> bool {
         names.split_ascii_whitespace().any(|name| self.has(name))
     }

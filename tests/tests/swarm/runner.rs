@@ -1,7 +1,9 @@
 //! Runs worlds in parallel, saves and shrinks their failures, and reports what they have reached.
 
 use std::{
+    collections::HashMap,
     env, fs,
+    ops::RangeFrom,
     panic::{self, AssertUnwindSafe},
     path::{Path, PathBuf},
     sync::Mutex,
@@ -25,6 +27,8 @@ use crate::{
 
 /// How often a smaller world may pass before its missing ingredients count as necessary.
 const SHRINK_RUNS: usize = 20;
+/// The number of fresh seeds of which one is run.
+const CANDIDATES: usize = 16;
 
 fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
     Some(env::var(name).ok()?.parse().unwrap_or_else(|_| panic!("{name} is invalid")))
@@ -145,6 +149,33 @@ fn recipe(seed: u64) -> WorldRecipe {
     }
 }
 
+/// Chooses among fresh seeds, so that rare ingredients and their pairs are drawn about as often as
+/// the frequent ones.
+struct SeedChooser {
+    seeds: RangeFrom<u64>,
+    /// How many worlds have had an event together with an ingredient, or with itself.
+    pairs: HashMap<(&'static str, &'static str), u32>,
+}
+
+impl SeedChooser {
+    fn next(&mut self) -> WorldRecipe {
+        let weight = |pair: &_| 1.0 / f64::from(self.pairs.get(pair).unwrap_or(&0) + 1);
+        let novelty = |recipe: &WorldRecipe| {
+            let pairs = recipe.pairs();
+            let rarest = pairs.iter().filter(|it| it.0 == it.1).map(weight).fold(0.0, f64::max);
+            // The sum would prefer the widest mixes.
+            rarest + pairs.iter().map(weight).sum::<f64>() / (pairs.len() + 1) as f64
+        };
+        let candidates = self.seeds.by_ref().take(CANDIDATES).map(recipe);
+        let rated = candidates.map(|recipe| (novelty(&recipe), recipe));
+        let (_, best) = rated.max_by(|a, b| a.0.total_cmp(&b.0)).expect("a candidate");
+        for pair in best.pairs() {
+            *self.pairs.entry(pair).or_default() += 1;
+        }
+        best
+    }
+}
+
 /// Prints the counts of the run. Returns what a long run should have reached, and has not.
 fn report_coverage() -> Vec<String> {
     let counts = statistics::counts();
@@ -184,10 +215,11 @@ fn fresh_worlds_keep_all_promises() {
     let runner = WorldRunner::new(3 * thread::available_parallelism().map_or(1, usize::from));
     let time = Duration::from_secs(variable("EAGLE_SWARM_SECONDS").unwrap_or(120));
     let (deadline, fixed) = (Instant::now() + time, variable("EAGLE_SEED"));
-    let mut seeds = u64::from(fastrand::u32(..)) * 1000..;
+    let seeds = u64::from(fastrand::u32(..)) * 1000..;
+    let mut chooser = SeedChooser { seeds, pairs: HashMap::new() };
     let failures = runner.run(|failed| {
         let is_over = Instant::now() > deadline || fixed.is_some() && failed > 0;
-        fixed.or(seeds.next()).filter(|_| !is_over).map(recipe)
+        (!is_over).then(|| fixed.map_or_else(|| chooser.next(), recipe))
     });
     let (gaps, count) = (report_coverage(), failures.len());
     if let Some(failure) =

@@ -129,16 +129,19 @@ impl RunningWorld<'_> {
         self.permits.extend(recipe.has("busy-scripts").then_some(PermittedFailure::Busy));
         self.deployment.form()?;
         let mut rng = recipe.rng("events");
+        let mut unused = Vec::new();
         for _ in 0..if recipe.has("light-load") { 3 * ROUNDS / 2 } else { ROUNDS } {
-            let drawn = (0..rng.usize(1..=3)).filter_map(|_| rng.choice(&self.events).copied());
-            let mut events = Vec::from_iter(drawn);
-            if events.first().is_some_and(|first| first.overlap == EventOverlap::Alone) {
-                events.truncate(1);
+            // Each event begins a round in turn, and first those that cannot follow another.
+            if unused.is_empty() {
+                unused.clone_from(&self.events);
+                rng.shuffle(&mut unused);
+                unused.sort_by_key(|event| event.overlap != EventOverlap::Any);
             }
-            let mut nth = 0;
-            events.retain(|event| {
-                std::mem::replace(&mut nth, 1) == 0 || event.overlap == EventOverlap::Any
-            });
+            let mut events = Vec::from_iter(unused.pop());
+            if events.iter().all(|first| first.overlap != EventOverlap::Alone) {
+                let others = (0..rng.usize(..3)).filter_map(|_| rng.choice(&self.events).copied());
+                events.extend(others.filter(|event| event.overlap == EventOverlap::Any));
+            }
             self.run_round(&events, false)?;
             // No sum of these is an expiry time. Redis keeps a key in that millisecond too.
             let steps_ms = if recipe.has("expiry") { &[107, 607, 1507, 3007][..] } else { &[107] };

@@ -19,7 +19,7 @@ pub(crate) const ACCESS_EVENTS: &[RoundEvent] = &[
     event("lost-rights", ALL, EventOverlap::Any, &[NoRights], |it| {
         it.undo.push("ACL SETUSER app +@all".into());
         during_burst(it, &["ACL SETUSER app -@write", "ACL SETUSER app +@all"])?;
-        revoke_key(it)
+        if it.rng.bool() { revoke_key(it) } else { revoke_administrator(it) }
     }),
     event("deleted-user", ALL, EventOverlap::Any, &[NoRights, Disconnect], |it| {
         let creation = format!("ACL SETUSER app on >{PASSWORD} ~* &* +@all");
@@ -53,6 +53,31 @@ fn revoke_key(it: &mut WorldServers<'_>) -> RuleResult {
     let replies = visitor.exchange(&[], 3).unwrap_or_default();
     match replies.iter().flat_map(replies::parts).any(|reply| text(reply) == later) {
         true => Err(format!("a revoked permission works: {key} on n{primary}")),
+        false => Ok(()),
+    }
+}
+
+/// The changes of users that an administrator has sent do not undo its revocation.
+fn revoke_administrator(it: &mut WorldServers<'_>) -> RuleResult {
+    let primary = it.primary();
+    let is_created = it.succeeds(primary, "ACL SETUSER deputy on nopass allkeys +@all");
+    let Some(mut deputy) = it.connect(primary, 2).filter(|_| is_created) else { return Ok(()) };
+    if deputy.call("AUTH deputy any").as_ref().map(text).as_deref() != Some("OK") {
+        return Ok(());
+    }
+    let change = words("ACL SETUSER deputy +@all");
+    let requests = match it.rng.bool() {
+        true => vec![words("MULTI"), faults::locking_script(it, 1_000_000), change, words("EXEC")],
+        false => vec![change; 3],
+    };
+    deputy.exchange(&encode_all(&requests), 0);
+    it.await_burst();
+    let is_revoked = it.succeeds(primary, "ACL SETUSER deputy -@all");
+    deputy.exchange(&[], requests.len());
+    match is_revoked
+        && it.ask(primary, "ACL DRYRUN deputy PING").is_some_and(|it| text(&it) == "OK")
+    {
+        true => Err(format!("a revoked administrator returns: on n{primary}")),
         false => Ok(()),
     }
 }

@@ -422,7 +422,10 @@ impl OrderSearch<'_> {
     }
 
     fn audit_model(&mut self) -> StateId {
+        let digest = |key| CellCommand::parse(&format!("DEBUG DIGEST-VALUE {key}"));
+        let digests = self.cell.all_keys().into_iter().filter(|_| !self.cell.has_exact_audit());
         let reads = self.cell.audit().into_iter().flat_map(|audit| audit.commands);
+        let reads = reads.chain(digests.map(digest));
         let audit = CellOperation {
             db: self.cell.first_db(),
             ..CellOperation::new(None, RequestForm::Exec, reads.collect())
