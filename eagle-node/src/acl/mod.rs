@@ -73,6 +73,17 @@ pub enum RuleError {
     FirstArgument,
 }
 
+/// A client has lost its login or its permission since its command was checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("The user of this connection was changed while the command waited")]
+pub struct AuthorChanged;
+
+impl AuthorChanged {
+    pub(crate) fn error_line(self) -> String {
+        format!("NOPERM {self}")
+    }
+}
+
 /// Why a user cannot be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetUserError {

@@ -22,10 +22,10 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
+    acl::{Acl, AclUser, AuthorChanged, DEFAULT_USER, SetUserError},
     config::{Config, set::ConfigSetError, users},
     core::{
-        author::{AuthorChanged, ChangeAuthor},
+        author::ChangeAuthor,
         jobs::{ClusterChange, NodeRequests, SharedChange},
     },
     shared::{SharedState, cluster::ClusterView},

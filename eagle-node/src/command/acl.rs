@@ -12,14 +12,14 @@ use eagle_shard::{
 
 use crate::{
     acl::{
-        AclDenial, AclUser, DEFAULT_USER,
+        AclDenial, AclUser, AuthorChanged, DEFAULT_USER,
         log::{AclLogEntry, merge_logs},
         selector::{self, AclSelector},
     },
     config::Config,
     core::{
         Core,
-        author::{AuthorChanged, ChangeAuthor},
+        author::ChangeAuthor,
         call::{
             CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, merge_ok,
             reload_config_on_core, reply_help as write_help, reply_subcommand_arity_error,

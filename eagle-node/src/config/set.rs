@@ -31,7 +31,7 @@ pub enum ConfigSetError {
     Rejected(Vec<u8>, SetFailure),
     /// It would change the users.
     #[error(transparent)]
-    AuthorChanged(#[from] crate::core::author::AuthorChanged),
+    AuthorChanged(#[from] crate::acl::AuthorChanged),
 }
 
 /// Why a directive rejected its value.

@@ -10,21 +10,10 @@ use eagle_resp::OwnedArgs;
 use eagle_shard::{call::DbId, search::IndexCatalog};
 
 use crate::{
-    acl::{Acl, AclUser, login::LoginRecord},
+    acl::{Acl, AclUser, AuthorChanged, login::LoginRecord},
     core::call::NodeCall,
     table::{self, CommandRow},
 };
-
-/// A client has lost its login or its permission since its command was checked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("The user of this connection was changed while the command waited")]
-pub struct AuthorChanged;
-
-impl AuthorChanged {
-    pub(crate) fn error_line(self) -> String {
-        format!("NOPERM {self}")
-    }
-}
 
 /// A client, with its command.
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@ use std::io;
 
 use super::upgrade::FinalizeError;
 use crate::{
+    acl::AuthorChanged,
     cluster::{
         ClusterChangeError,
         bus::search::NodeQueryError,
@@ -11,7 +12,6 @@ use crate::{
         sharing::SharingError,
     },
     config::set::ConfigSetError,
-    core::author::AuthorChanged,
     datadir::{functions::LibraryChangeError, index_definitions::DefinitionChangeError},
     replication::replica::RoleChangeError,
 };

@@ -22,6 +22,7 @@ use crate::{
     },
     config::{Config, rewrite, users},
     core::{
+        author::ChangeAuthor,
         jobs::{BackgroundJob, ClusterChange, JobTask, SharedChange},
         offload::OffloadJob,
     },
@@ -109,8 +110,18 @@ impl SubmittedJob {
     }
 }
 
-/// How long a proposal waits for a leader to confirm the shared users.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
+/// Waits until a leader has confirmed the shared users, and checks a command against them.
+fn check_after_catch_up(shared: &SharedState, author: &ChangeAuthor) -> Result<(), JobError> {
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    let deadline = Instant::now() + TIMEOUT;
+    while !shared.cluster.are_users_confirmed(author.sent_us) {
+        if Instant::now() > deadline {
+            return Err(JobError::NotCaughtUp);
+        }
+        thread::sleep(TIMEOUT / 400);
+    }
+    Ok(author.check(&shared.config().1.acl)?)
+}
 
 /// Runs a job that may block, on the job's own thread.
 fn run_blocking_job(
@@ -128,14 +139,7 @@ fn run_blocking_job(
             return sharing::share(shared, cluster, change, author).map_err(JobError::Sharing);
         }
         JobTask::AfterCatchUp(task, author) => {
-            let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-            while !shared.cluster.are_users_confirmed(author.sent_us) {
-                if Instant::now() > deadline {
-                    return Err(JobError::NotCaughtUp);
-                }
-                thread::sleep(CATCH_UP_TIMEOUT / 400);
-            }
-            author.check(&shared.config().1.acl)?;
+            check_after_catch_up(shared, author)?;
             return run_blocking_job(task, shared, context);
         }
         JobTask::FinalizeUpgrade => {

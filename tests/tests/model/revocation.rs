@@ -130,7 +130,7 @@ fn a_new_password_ends_the_wait_of_a_client_without_a_login() {
         node.start(node.app, "BLPOP list 0");
         node.call("CONFIG SET requirepass second");
         node.call("RPUSH list item");
-        assert!(node.finish().starts_with("-NOPERM"), "seed {seed}");
+        assert!(node.finish().starts_with("-NOAUTH"), "seed {seed}");
         assert_eq!(node.call("LINDEX list 0"), "item", "seed {seed}");
     }
 }
@@ -165,9 +165,10 @@ fn a_revoked_administrator_does_not_undo_its_revocation() {
 
 #[test]
 fn a_running_transaction_changes_no_users_once_it_has_lost_that_permission() {
+    // The loss of another permission does not concern it.
     let cases = [
         ("ACL SETUSER new", "-acl|setuser"),
-        ("ACL SETUSER app on", "off"),
+        ("ACL SETUSER app on -lpos", "off"),
         ("ACL DELUSER old", "-acl|deluser"),
         ("CONFIG SET requirepass new", "-config"),
         ("CONFIG SET requirepass new tcp-keepalive 9", "-config"),
@@ -190,6 +191,7 @@ fn a_running_transaction_changes_no_users_once_it_has_lost_that_permission() {
 
 #[test]
 fn a_transaction_that_changes_its_own_user_goes_on_with_the_new_permissions() {
+    // As in Redis.
     for seed in seeds(0..12) {
         let mut node = TwoClients::new(seed);
         let requests = "MULTI; ACL SETUSER app -get; GET a; ACL SETUSER app +get; GET a; EXEC";

@@ -29,6 +29,14 @@ pub(crate) struct NewestUsers {
     by_id: AHashMap<u64, Arc<AclUser>>,
 }
 
+/// The error for a command that its client may no longer run.
+fn late_denial_line(meta: &RequestMeta, user: &AclUser, denied: AclDenial) -> Vec<u8> {
+    match meta.user_id == AclUser::ANONYMOUS_ID && user.id() == AclUser::NO_ID {
+        true => b"NOAUTH Authentication required.".into(),
+        false => denial_line(user.name(), table::row(meta.spec), denied),
+    }
+}
+
 impl Core {
     /// Whether the users have changed since a client's command was checked.
     #[inline]
@@ -84,7 +92,7 @@ impl Core {
             return false;
         };
         let is_exec = request.shipped.as_ref().is_some_and(|shipped| shipped.is_exec());
-        let line = denial_line(user.name(), table::row(meta.spec), denied);
+        let line = late_denial_line(meta, &user, denied);
         let line = [if is_exec { EXEC_ABORTED } else { "" }, &String::from_utf8_lossy(&line)];
         self.refuse_request(from, request, *args, (None, &line.concat()), None);
         self.send_request(from, request.request_id, request.conn, RequestKind::LogDenial, context);
@@ -107,7 +115,7 @@ impl Core {
             self.log_denied_command(&session, user.name(), (row, args), denied, now);
             self.sessions.put_back(session);
         }
-        Some(encode_error(denial_line(user.name(), row, denied)))
+        Some(encode_error(late_denial_line(meta, &user, denied)))
     }
 
     /// The same for the client's *fan-out*: a command that awaits other cores or a background job.

@@ -284,14 +284,13 @@ fn an_importing_node_without_a_leader_refuses_flushes_searches_and_proposals() {
     // It owns no slot. A change of the users waits for it only as long as its lease lasts.
     let cluster = TestCluster::start(4, &["--cluster-share-users", "yes"]);
     cluster.create(3);
+    cluster.meet(3, 0);
     cluster.await_voters(3);
     let call = |node: &ClusterNode, line: &str| {
         Connection::open(node.process.address(), PATIENCE).expect("it listens").text(line)
     };
     let (source, target) = (&cluster.nodes[0], &cluster.nodes[3]);
     assert_eq!(call(source, "FT.CREATE i SCHEMA t TEXT"), "OK");
-    let port = source.process.port();
-    assert_eq!(call(target, &format!("CLUSTER MEET 127.0.0.1 {port}")), "OK");
     let import = format!("CLUSTER SETSLOT 0 IMPORTING {}", call(source, "CLUSTER MYID"));
     let await_reply = |line: &str, expected: &str| {
         let deadline = std::time::Instant::now() + PATIENCE;
