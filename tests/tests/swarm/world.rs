@@ -151,7 +151,7 @@ impl RunningWorld<'_> {
             // The backup must have this round, whatever has happened before.
             backups::await_backup(&mut self.deployment)?;
             self.deployment.advance_clocks(SKEW_MS_MAX + 7);
-            self.run_round(&[], false)?;
+            self.run_round(&[], true)?;
             self.deployment.advance_clocks(SKEW_MS_MAX + 7);
             let permits =
                 Vec::from_iter(self.rounds.iter().flat_map(|round| round.permits.clone()));
@@ -168,7 +168,7 @@ impl RunningWorld<'_> {
         self.run_round(if can_crash { &[&KILL_ALL] } else { &[] }, true)
     }
 
-    fn run_round(&mut self, events: &[&RoundEvent], is_last: bool) -> RuleResult {
+    fn run_round(&mut self, events: &[&RoundEvent], audits_all: bool) -> RuleResult {
         let (number, wall_ms) = (self.rounds.len(), self.deployment.wall_ms);
         let mut permits = self.permits.clone();
         permits.extend(events.iter().flat_map(|event| event.permits));
@@ -188,7 +188,7 @@ impl RunningWorld<'_> {
         }
         let (listeners, primary) = self.connect_listeners();
         self.workload.add_cells(number)?;
-        let live = self.workload.live_cells(if is_last { 0 } else { number });
+        let live = self.workload.live_cells(if audits_all { 0 } else { number });
         self.remove_expired(&live)?;
         let mode = ["ON", "ON BCAST"][number % 2];
         let cells = live.iter().map(|id| &self.workload.cells[*id]);

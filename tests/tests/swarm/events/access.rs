@@ -30,7 +30,8 @@ pub(crate) const ACCESS_EVENTS: &[RoundEvent] = &[
     event("secret-change", GROUP | CLUSTERS, EventOverlap::First, &[], change_secret),
 ];
 
-/// A read that is still waiting when its user loses the key does not get a later write.
+/// A read that is still waiting when its user loses the key does not get a later write, and a
+/// later write is refused.
 fn revoke_key(it: &mut WorldServers<'_>) -> RuleResult {
     let (primary, Some(locked)) = (it.primary(), it.live_keys.first().cloned()) else {
         return Ok(());
@@ -47,11 +48,17 @@ fn revoke_key(it: &mut WorldServers<'_>) -> RuleResult {
     let reads = [format!("TYPE {locked}"), format!("GET {key}"), format!("MGET {key} {locked}")];
     visitor.exchange(&encode_all(&reads.map(|line| words(&line))), 0);
     it.await_burst();
-    if it.succeeds(primary, "ACL SETUSER visitor resetkeys") {
-        it.ask(primary, &format!("SET {key} {later}"));
+    let line =
+        ["ACL SETUSER visitor resetkeys", "ACL SETUSER visitor -@all", "ACL DELUSER visitor"];
+    let line = line[it.rng.usize(..line.len())];
+    if !it.succeeds(primary, line) {
+        return Ok(());
     }
-    let replies = visitor.exchange(&[], 3).unwrap_or_default();
-    match replies.iter().flat_map(replies::parts).any(|reply| text(reply) == later) {
+    it.ask(primary, &format!("SET {key} {later}"));
+    let replies =
+        visitor.exchange(&encode_all(&[words(&format!("SET {key} 0"))]), 4).unwrap_or_default();
+    let has_read = replies.iter().flat_map(replies::parts).any(|reply| text(reply) == later);
+    match has_read || replies.last().is_some_and(|reply| text(reply) == "OK") {
         true => Err(format!("a revoked permission works: {key} on n{primary}")),
         false => Ok(()),
     }

@@ -96,6 +96,23 @@ impl RoundHistory {
             || self.permits.contains(&PermittedFailure::Disconnect)
     }
 
+    /// Without a fault, only a concurrent write of another client aborts a transaction.
+    pub(crate) fn check_abort(&self, record: &OperationRecord) -> RuleResult {
+        let is_cause = |other: &OperationRecord| {
+            other.operation.cell.is_none_or(|cell| Some(cell) == record.operation.cell)
+                && !other.operation.is_read
+                && other.connection != record.connection
+                && other.sent <= record.ended
+                && other.ended >= record.sent
+        };
+        let is_aborted =
+            record.operation.form == RequestForm::Watched && record.result == Some(RespValue::Null);
+        match is_aborted && self.permits.is_empty() && !self.records.iter().any(is_cause) {
+            true => Err(format!("an abort without a cause: {record}")),
+            false => Ok(()),
+        }
+    }
+
     /// Removes the commands that were refused, which must have changed nothing.
     ///
     /// Fails if the round does not permit a refusal, or if it splits a transaction.

@@ -159,20 +159,15 @@ fn entries(cell: &KeyCell, round: &RoundHistory) -> RuleResult<Option<Vec<Search
     for record in own {
         let connection = record.connection;
         let is_lost = |loss: &PermittedLoss| (loss.lost_after..loss.at).contains(&record.sent);
-        let record = round.without_refusals(record.clone())?;
-        let Some(mut record) = record.filter(|_| !round.losses.iter().any(is_lost)) else {
-            incomplete.insert(connection);
-            continue;
-        };
-        // An audit that was refused in part has not read all state.
-        record.operation.ends_audit &= !incomplete.contains(&connection);
         let next_loss = round.losses.iter().map(|loss| loss.at).find(|at| *at > record.sent);
-        record.ended = record.ended.min(next_loss.unwrap_or(u64::MAX));
-        if !follow_random_choices(&mut record) {
-            return Ok(None);
-        }
-        // It creates its consumer before it blocks.
-        if record.operation.may_block() && record.operation.commands[0].has_word("GROUP") {
+        let ended = record.ended.min(next_loss.unwrap_or(u64::MAX));
+        let (record, is_lost) =
+            (OperationRecord { ended, ..record.clone() }, round.losses.iter().any(is_lost));
+        // It creates its consumer before it blocks, also if it is refused after that.
+        if !is_lost
+            && record.operation.may_block()
+            && record.operation.commands[0].has_word("GROUP")
+        {
             let result = Some(RespValue::Array(vec![RespValue::Null]));
             records.push(OperationRecord {
                 result,
@@ -180,6 +175,19 @@ fn entries(cell: &KeyCell, round: &RoundHistory) -> RuleResult<Option<Vec<Search
                 connection: None,
                 ..record.clone()
             });
+        }
+        // `PFCOUNT` changes its key.
+        if !cell.has("hyperloglogs") {
+            round.check_abort(&record)?;
+        }
+        let Some(mut record) = round.without_refusals(record)?.filter(|_| !is_lost) else {
+            incomplete.insert(connection);
+            continue;
+        };
+        // An audit that was refused in part has not read all state.
+        record.operation.ends_audit &= !incomplete.contains(&connection);
+        if !follow_random_choices(&mut record) {
+            return Ok(None);
         }
         records.push(record);
     }
