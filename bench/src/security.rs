@@ -165,11 +165,8 @@ impl TlsSetup {
     pub(crate) fn generator(&self, connections: usize) -> Result<LoadGenerator> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone())?;
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder =
-            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
+        let config =
+            Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
         let tls = || {
             let connection =
                 ClientConnection::new(config.clone(), ServerName::try_from("localhost")?)?;

@@ -270,7 +270,6 @@ fn check_folder(url: &StoreUrl) -> Result<(), BackupError> {
 fn open_bucket(bucket: &str) -> Result<[AmazonS3; 2], BackupError> {
     use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, SecretAccessKey, Token};
     // It only fails if a provider is installed already.
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = AmazonS3Builder::from_env().with_http_connector(connector::BucketConnector);
     let value = |key| builder.get_config_value(&key);

@@ -108,11 +108,7 @@ impl Setup {
         roots.add(signed.cert.der().clone()).expect("a certificate");
         // The client has a trusted certificate, so only the password is missing.
         let key = PrivatePkcs8KeyDer::from(signed.signing_key.serialize_der());
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-        let builder =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let builder =
-            builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let builder = ClientConfig::builder().with_root_certificates(roots);
         let tls = builder.with_client_auth_cert(vec![signed.cert.der().clone()], key.into());
         Self { dir, tls: Arc::new(tls.expect("a pair")) }
     }

@@ -116,11 +116,7 @@ impl TestAuthority {
         for root in self.certificates("ca") {
             roots.add(root).expect("an authority");
         }
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-        let builder =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let builder =
-            builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let builder = ClientConfig::builder().with_root_certificates(roots);
         let config = match certificate {
             None => builder.with_no_client_auth(),
             Some(name) => {

@@ -37,7 +37,6 @@ const P521_SHA384: &dyn SignatureVerificationAlgorithm =
     &EcdsaVerifier(Curve::P521, DigestKind::Sha384);
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let mut provider = CryptoProvider { key_provider: &KeyLoader, ..ring::default_provider() };
     provider.cipher_suites.iter_mut().for_each(remove_record_limit);
     let algorithms = &mut provider.signature_verification_algorithms;
