@@ -63,11 +63,12 @@ pub(crate) fn exists(path: &Path) -> io::Result<bool> {
 }
 
 pub(crate) fn is_file(path: &Path) -> io::Result<bool> {
-    Ok(metadata(path)?.is_some_and(|found| found.is_file()))
+    // With `metadata`, rustc tests the mode of a missing file too, which Valgrind reports.
+    Ok(optional(fs::metadata(path).map(|found| found.is_file()))? == Some(true))
 }
 
 pub(crate) fn is_dir(path: &Path) -> io::Result<bool> {
-    Ok(metadata(path)?.is_some_and(|found| found.is_dir()))
+    Ok(optional(fs::metadata(path).map(|found| found.is_dir()))? == Some(true))
 }
 
 pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
