@@ -123,6 +123,9 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
         "others change libraries and indexes within an EXEC, and replicas in another order",
     ),
     ("shards message-order", "subscribers differ, and get a script's messages apart"),
+    ("scripts message-order", "so they do on one shard, if the script yields"),
+    ("opaque-scripts message-order", "the same"),
+    ("functions message-order", "the same"),
     ("shards functions", "a pipelined FCALL finds its function before the earlier commands run"),
     ("shards function-scopes", "a replaced function runs with the locks of the old one"),
     ("save-before-power-loss", "a snapshot can have writes that the pools lack"),
@@ -168,6 +171,7 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("undeclared-keys script-undeclared-keys", "it refuses them"),
     ("undeclared-keys script-keys-share-tag", "it refuses some, depending on their shards"),
     ("previous-release subscribers", "0.4.0 can crash on a script then"),
+    ("previous-release lost-rights", "its waiting commands keep their permissions"),
     ("previous-release inspection", "it finalizes the upgrade"),
     ("previous-release secret-change", "that needs a finalized upgrade"),
     (

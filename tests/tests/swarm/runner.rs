@@ -159,6 +159,8 @@ struct SeedChooser {
 
 impl SeedChooser {
     fn next(&mut self) -> WorldRecipe {
+        // The rarest are often faults that permit much, so half of the worlds are not chosen.
+        let count = if fastrand::bool() { CANDIDATES } else { 1 };
         let weight = |pair: &_| 1.0 / f64::from(self.pairs.get(pair).unwrap_or(&0) + 1);
         let novelty = |recipe: &WorldRecipe| {
             let pairs = recipe.pairs();
@@ -166,7 +168,7 @@ impl SeedChooser {
             // The sum would prefer the widest mixes.
             rarest + pairs.iter().map(weight).sum::<f64>() / (pairs.len() + 1) as f64
         };
-        let candidates = self.seeds.by_ref().take(CANDIDATES).map(recipe);
+        let candidates = self.seeds.by_ref().take(count).map(recipe);
         let rated = candidates.map(|recipe| (novelty(&recipe), recipe));
         let (_, best) = rated.max_by(|a, b| a.0.total_cmp(&b.0)).expect("a candidate");
         for pair in best.pairs() {

@@ -182,7 +182,9 @@ const INSPECTIONS: &str = "\
     callback=function()end,flags={'no-writes'}}; FCALL_RO i 0; \
     CONFIG SET latency-monitor-threshold 1; DEBUG SLEEP 0.002; LATENCY GRAPH command; \
     CLUSTER REPLICAS $id; CLUSTER SLAVES $id; CLUSTER COUNT-FAILURE-REPORTS $id; CLUSTERSCAN 0; \
-    CLUSTER SLOT-STATS SLOTSRANGE 0 1; \
+    CLUSTER SLOT-STATS SLOTSRANGE 0 1; CLUSTER COUNTKEYSINSLOT 0; CLUSTER KEYSLOT a; PUBLISH i 1; \
+    TS.CREATE {b}t1; TS.CREATE {b}t2; TS.CREATERULE {b}t1 {b}t2 AGGREGATION sum 10; \
+    TS.DELETERULE {b}t1 {b}t2; \
     UPGRADE FINALIZE";
 
 /// They must not change their key, on a replica either.

@@ -445,7 +445,8 @@ impl OrderSearch<'_> {
 
     fn is_new_point(&mut self, sent: &ChannelMessages, losses: &[PermittedLoss]) -> bool {
         self.audit_state();
-        let counts = [losses.len()].into_iter().chain(sent.values().map(Vec::len));
+        let channels = self.heard.iter().flat_map(ChannelMessages::keys);
+        let counts = channels.map(|it| sent.get(it).map_or(0, Vec::len)).chain([losses.len()]);
         let point = || (self.done.clone(), self.state, counts.collect());
         self.visited.as_mut().is_none_or(|visited| visited.insert(point()))
     }
