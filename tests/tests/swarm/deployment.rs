@@ -411,7 +411,9 @@ impl<'a> WorldServers<'a> {
     pub(crate) fn stop(&mut self, index: usize) -> RuleResult {
         self.trace(format!("n{index}: stops"));
         let line = self.rng.choice(STOPS).expect("a command");
-        if self.rng.u8(..3) == 0 || self.node(index).ask(line).is_some() {
+        let connection =
+            NodeConnection::open(self.node(index).port, 2).filter(|_| self.rng.u8(..3) > 0);
+        if connection.is_none_or(|mut it| it.call(line).is_some()) {
             self.node(index).signal("TERM");
         }
         let mut signalled = Instant::now();

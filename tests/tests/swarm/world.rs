@@ -205,7 +205,9 @@ impl RunningWorld<'_> {
         }
         let affects_all =
             self.workload.records.iter().any(|record| record.operation.cell.is_none());
-        let audited = if affects_all { self.workload.live_cells(0) } else { live.clone() };
+        let has_copy = self.deployment.snapshot.is_some() || self.deployment.copies_folder;
+        let audited =
+            if affects_all || has_copy { self.workload.live_cells(0) } else { live.clone() };
         self.remove_expired(&Vec::from_iter(
             audited.iter().copied().filter(|id| !live.contains(id)),
         ))?;

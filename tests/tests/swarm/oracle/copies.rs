@@ -57,6 +57,10 @@ pub(crate) fn check_replicas(it: &mut WorldServers<'_>, audits: &RoundAudits) ->
         REPLICATED_CLUSTER => 2,
         _ => it.hosts.len(),
     };
+    let mut replicas = it.hosts.iter().filter(|host| host.follows.is_some());
+    if replicas.any(|host| host.node.ask("SET own 1").is_some_and(|it| text(&it) == "OK")) {
+        return Err("a replica takes a write".into());
+    }
     let mut left = Vec::from_iter(&audits.records);
     wait_for(|| {
         it.supervise()?;

@@ -82,7 +82,9 @@ pub(crate) fn judge(
         let likely = likely_entries(&entries);
         let attempts = likely.iter().map(|it| (it, STEPS_MAX / 4)).chain([(&entries, STEPS_MAX)]);
         let (mut outcome, mut transitions) = (Ok(()), HashMap::new());
-        for (entries, steps_left) in attempts {
+        for (entries, steps) in attempts {
+            // If no likely order exists, the history is probably wrong, and worth more time.
+            let steps_left = if matches!(outcome, Err(Some(_))) { 8 * steps } else { steps };
             let mut search = OrderSearch {
                 done: vec![false; entries.len()],
                 entries,
@@ -171,6 +173,7 @@ fn entries(cell: &KeyCell, round: &RoundHistory) -> RuleResult<Option<Vec<Search
             let result = Some(RespValue::Array(vec![RespValue::Null]));
             records.push(OperationRecord {
                 result,
+                sent: if record.was_blocked { 0 } else { record.sent },
                 is_optional: true,
                 connection: None,
                 ..record.clone()
