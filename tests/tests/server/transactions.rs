@@ -104,3 +104,23 @@ fn a_skipped_reply_stays_skipped_while_its_command_takes_locks() {
         assert_eq!(conn.reply().expect("a reply"), RespValue::Bulk(b"end".to_vec()), "{line}");
     }
 }
+
+#[test]
+fn a_script_is_not_committed_by_the_unlock_of_the_transaction_before_it() {
+    // The `EXEC` waits for the disk, and so unlocks the shard of its watched key, without any key.
+    const SCRIPT: &str =
+        "redis.call('SET', KEYS[1], 1) for i = 1, 1e6 do end return redis.call('INCR', KEYS[1])";
+    let options = "--shards 2 --scheduler-cpus 16 --enable-debug-command yes";
+    let server = ServerProcess::eagledb(&Vec::from_iter(options.split(' ')));
+    let mut client = RawClient::connect(server.address());
+    client.call(&["DEBUG", "COLD", "ALL"]);
+    let (mut rng, keys) = (fastrand::Rng::with_seed(1), ["a", "b", "c", "d", "e", "f"]);
+    for _ in 0..80 {
+        let [watched, written, own] = [(); 3].map(|()| keys[rng.usize(..keys.len())]);
+        let transaction = format!("WATCH {watched}\r\nMULTI\r\nAPPEND {written} x\r\nEXEC\r\n");
+        let requests = format!("{transaction}EVAL \"{SCRIPT}\" 1 {own}\r\n");
+        client.write(requests.as_bytes()).expect("it is open");
+        let replies = [(); 5].map(|()| client.reply().expect("a reply"));
+        assert_eq!(replies[4], RespValue::Integer(2));
+    }
+}

@@ -9,7 +9,7 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        hold::batch,
+        hold::{batch, direct},
         tiering,
         transaction::{
             inspection,
@@ -178,7 +178,13 @@ pub(crate) fn choose_path(
             return TransactionPath::Shipped(core);
         }
         let is_free = home.engine.locks.is_empty() && home.ongoing.pause.mode().is_none();
-        if kind == Script && core == home.id && is_free && !has_batch {
+        // An unlock without keys may be on its way although no key is locked.
+        if kind == Script
+            && core == home.id
+            && is_free
+            && !has_batch
+            && !direct::awaits_unlock(home, core, session.conn)
+        {
             return TransactionPath::Local;
         }
     }

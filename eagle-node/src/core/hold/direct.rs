@@ -273,7 +273,7 @@ fn shares_cluster_state(home: &mut Core, id: CoreId) -> bool {
 
 /// Whether a client's unlock request is still on its way to a core. It would commit a transaction
 /// that has taken its locks meanwhile. An `Unwatch` counts too, which would drop a new watch.
-pub(super) fn awaits_unlock(home: &mut Core, id: CoreId, conn: ConnId) -> bool {
+pub(crate) fn awaits_unlock(home: &mut Core, id: CoreId, conn: ConnId) -> bool {
     let (from, sent) = (home.id, home.peers.links[id.index()].unlocks_sent.get(conn));
     core_at(home, id).peers.links[from.index()].unlocks_served.get(conn) != sent
 }
