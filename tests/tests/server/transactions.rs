@@ -124,3 +124,19 @@ fn a_script_is_not_committed_by_the_unlock_of_the_transaction_before_it() {
         assert_eq!(replies[4], RespValue::Integer(2));
     }
 }
+
+#[test]
+fn no_other_client_changes_an_index_within_a_transaction_that_does() {
+    // Each change waits for its file. The other client deletes the alias that the first has added.
+    let server = ServerProcess::eagledb(&[]);
+    let [mut first, mut second] = [(); 2].map(|()| RawClient::connect(server.address()));
+    first.run_pipeline(["FT.CREATE i SCHEMA t TEXT"]);
+    let requests = ["FT.ALIASADD a i", "FT.DICTADD d word", "FT.ALIASDEL a"]
+        .map(|line| Vec::from_iter(line.split(' ').map(String::from)));
+    for _ in 0..50 {
+        send(&mut first, &requests);
+        let other = text(&second.call(&["FT.ALIASDEL", "a"]));
+        (0..=requests.len() + 1).for_each(|_| drop(first.reply().expect("a reply")));
+        assert_ne!(other, "OK");
+    }
+}

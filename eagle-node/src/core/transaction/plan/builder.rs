@@ -8,7 +8,7 @@ use eagle_shard::{
     shard::Shard,
     spec::{
         CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits,
-        DatabaseAccess, IndexAccess, MultiKeyPlan, ReplEffect,
+        DatabaseAccess, MultiKeyPlan, ReplEffect,
     },
 };
 
@@ -70,12 +70,13 @@ impl PlanBuilder {
         let uses_any_key = matches!(spec.run, CommandRunner::Shard(_))
             && spec.route != CommandRoute::Local
             && self.keys.as_args().len() == first;
-        // A script within `MULTI` may use any key, and a dropped index may delete any.
+        // A script within `MULTI` may use any key. A change of an index waits for its file, and
+        // locks all keys as it does alone, so that no other change comes between.
         if uses_any_key
             || (is_script || spec.changes_links()) && !self.is_single_command()
             || self.has_payload && spec.links.is_some() && spec.group != CommandGroup::Generic
             || spec.key_pattern_option(args).is_some()
-            || matches!(spec.indexes, IndexAccess::Dropped)
+            || spec.group == CommandGroup::Search && spec.writes() && spec.keys.is_empty()
         {
             self.scope = KeyScope::All;
         }
