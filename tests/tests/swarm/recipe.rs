@@ -120,7 +120,7 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("shards unsynced-power-loss", "each shard loses its own last writes"),
     (
         "shards definitions-in-transactions",
-        "others change libraries and indexes within an EXEC, and replicas in another order",
+        "others change libraries within an EXEC, and replicas change aliases in another order",
     ),
     ("shards message-order", "subscribers differ, and get a script's messages apart"),
     ("scripts message-order", "so they do on one shard, if the script yields"),
@@ -172,6 +172,9 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("undeclared-keys script-keys-share-tag", "it refuses some, depending on their shards"),
     ("previous-release subscribers", "0.4.0 can crash on a script then"),
     ("previous-release lost-rights", "its waiting commands keep their permissions"),
+    ("previous-release deleted-user", "it ends a running EXEC in part"),
+    ("previous-release definitions-in-transactions", "others change indexes within an EXEC"),
+    ("concurrent-queries script-undeclared-keys", "it may refuse a query in a script"),
     ("previous-release inspection", "it finalizes the upgrade"),
     ("previous-release secret-change", "that needs a finalized upgrade"),
     (

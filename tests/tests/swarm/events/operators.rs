@@ -184,7 +184,7 @@ const INSPECTIONS: &str = "\
     CLUSTER REPLICAS $id; CLUSTER SLAVES $id; CLUSTER COUNT-FAILURE-REPORTS $id; CLUSTERSCAN 0; \
     CLUSTER SLOT-STATS SLOTSRANGE 0 1; CLUSTER COUNTKEYSINSLOT 0; CLUSTER KEYSLOT a; PUBLISH i 1; \
     TS.CREATE {b}t1; TS.CREATE {b}t2; TS.CREATERULE {b}t1 {b}t2 AGGREGATION sum 10; \
-    TS.DELETERULE {b}t1 {b}t2; \
+    TS.DELETERULE {b}t1 {b}t2; EVAL return(redis.call('TYPE',ARGV[1])) 1 {b}a {c}a; \
     UPGRADE FINALIZE";
 
 /// They must not change their key, on a replica either.
