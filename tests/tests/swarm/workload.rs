@@ -422,7 +422,10 @@ impl<'a> ClientWorkload<'a> {
                 // It may have reached any operation that this client has sent.
                 client.is_unblocked = true;
                 let record = client.oldest().expect("it waits");
-                if reply == Some(RespValue::Integer(1)) {
+                // A read of a consumer group has had an effect before.
+                if reply == Some(RespValue::Integer(1))
+                    && !record.operation.commands[0].has_word("GROUP")
+                {
                     (record.sent, record.was_blocked) = (sent, true);
                 }
             }

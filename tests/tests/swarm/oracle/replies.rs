@@ -34,6 +34,7 @@ const REFUSALS: &[(&str, PermittedFailure)] = &[
     ("READONLY", PermittedFailure::Outage),
     ("ERR the server is shutting down", PermittedFailure::Outage),
     ("ERR the node ends", PermittedFailure::Outage),
+    ("ERR The node ends", PermittedFailure::Outage),
     ("UNBLOCKED force", PermittedFailure::Outage),
     ("ERR Node ", PermittedFailure::Outage),
     (

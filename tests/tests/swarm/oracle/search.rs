@@ -173,7 +173,6 @@ fn entries(cell: &KeyCell, round: &RoundHistory) -> RuleResult<Option<Vec<Search
             let result = Some(RespValue::Array(vec![RespValue::Null]));
             records.push(OperationRecord {
                 result,
-                sent: if record.was_blocked { 0 } else { record.sent },
                 is_optional: true,
                 connection: None,
                 ..record.clone()
