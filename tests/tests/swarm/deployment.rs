@@ -63,7 +63,7 @@ pub(crate) struct NodeHost {
     pub node: NodeProcess,
     pub machine: TestMachine,
     pub clock: TestClock,
-    /// How far its clock is ahead of that of the world.
+    /// How far this node's clock is ahead of the world's clock.
     skew_ms: u64,
     pub marks: Arc<MarkFile>,
     pub calls: CallPlan,

@@ -45,7 +45,7 @@ type SearchPoint = (Vec<bool>, StateId, Vec<usize>);
 /// What the model does for an entry in some state.
 #[derive(Clone)]
 struct ModelTransition {
-    /// How its reply differs from that of the server.
+    /// How the model's reply differs from the server's reply.
     mismatch: Option<String>,
     messages: ChannelMessages,
     next: StateId,
