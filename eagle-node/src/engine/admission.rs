@@ -55,7 +55,8 @@ impl ShardEngine {
             // The failed write is retried, so a transaction would commit without the refused part.
             && (reason != WriteRefusal::DiskFull || !context.meta.is_needed_by_transaction())
         {
-            self.transactions.has_refused_write |= spec.writes() && self.gate.has_failed();
+            self.transactions.has_refused_write |= self.gate.has_failed()
+                && (spec.writes() || context.meta.is_needed_by_transaction());
             return Admission::Refused(reason);
         }
         // The role may have changed while it waited, or was on its way here. No replica would get
@@ -82,6 +83,17 @@ impl ShardEngine {
         }
         // Its size only matters once a reservation fails, because it may store nothing.
         self.admit_to_pool(WriteSize::short(SpaceClass::of(spec)), context.now)
+    }
+
+    /// Whether a failed disk has refused a read without which an `EXEC` or a script loses writes.
+    #[inline]
+    pub(crate) fn has_refused_read_of_transaction(&self, context: &RequestContext<'_>) -> bool {
+        let meta = &context.meta;
+        self.gate.has_failed()
+            && meta.scope == RequestScope::Transaction
+            && !meta.spec.writes()
+            && meta.is_needed_by_transaction()
+            && self.read_durable_position(context).is_some()
     }
 
     /// Frees space for a write of about `bytes` on this core's shard. Its *headroom* is the memory

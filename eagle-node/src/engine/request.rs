@@ -191,6 +191,13 @@ impl RequestMeta {
         self.scope.is_locked() && (writes || self.reply_use == ReplyUse::WritingScript)
     }
 
+    /// Whether it belongs to a transaction that may write, before or after it.
+    #[inline]
+    pub(crate) fn is_among_writes(&self) -> bool {
+        let writes = self.spec.writes() || self.is_step_of_write;
+        self.scope == RequestScope::Transaction || self.scope.is_locked() && writes
+    }
+
     /// The metadata of a keyless command with default settings, for internal use.
     #[inline]
     pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {

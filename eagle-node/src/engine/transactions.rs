@@ -49,7 +49,7 @@ pub(crate) struct TransactionTable {
     pub(super) aborted: Option<ClientId>,
     /// Whether an atomic group is open.
     in_atomic_group: bool,
-    /// The failed disk has refused a write since that group began.
+    /// The failed disk has refused a write, or a read for one, since that group began.
     pub(super) has_refused_write: bool,
 }
 

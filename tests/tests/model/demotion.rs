@@ -1,4 +1,4 @@
-//! Tests a primary that is demoted while a full sync begins, or a command runs.
+//! Tests a primary that is demoted or stopped while a full sync begins, or a command runs.
 
 use std::{
     convert::Infallible,
@@ -9,7 +9,10 @@ use std::{
 
 use eagle_node::{
     config::Config,
-    core::replication::{ReplicaHandshake, SyncRequest},
+    core::{
+        event::CoreEvent,
+        replication::{ReplicaHandshake, SyncRequest},
+    },
     engine::replication::{StreamBatch, StreamEvent},
     origin::ConnId,
     replication::{
@@ -18,6 +21,7 @@ use eagle_node::{
     },
     shared::SharedState,
 };
+use eagle_shard::call::DbId;
 use eagle_tests::{
     raw_client::encode,
     sim::{SimNode, SimParams},
@@ -125,5 +129,77 @@ fn a_running_script_shows_no_unreplicated_write_after_a_demotion() {
         let is_closed = sim.run_until(5000, |sim| sim.connection(reader).closed);
         let received = String::from_utf8_lossy(&sim.connection(reader).received);
         assert!(is_closed && received.is_empty(), "core {core}, {script}: {received}");
+    }
+}
+
+/// Inline requests from a list with semicolons. `$a` and `$b` are keys of core 0, `$y` and `$z` of
+/// core 1.
+pub(crate) fn on_two_cores(sim: &SimNode, requests: &str) -> Vec<u8> {
+    let mut requests = requests.replace("; ", "\r\n") + "\r\n";
+    for (core, names) in sim.cores.iter().zip([["$a", "$b"], ["$y", "$z"]]) {
+        let keys = (0..).map(|number| format!("k{number}"));
+        for (name, key) in names.into_iter().zip(keys.filter(|key| core.owns_key(key.as_bytes()))) {
+            requests = requests.replace(name, &key);
+        }
+    }
+    requests.into_bytes()
+}
+
+fn count_keys(sim: &SimNode) -> usize {
+    sim.cores.iter().map(|core| core.shard().len(DbId(0))).sum()
+}
+
+#[test]
+fn a_transaction_runs_to_its_end_when_its_replicas_are_gone() {
+    // No replica acknowledges anything. Each transaction creates three keys, and reads the first
+    // in between. The demotion or the shutdown comes at each of its turns.
+    let call = |command: &str| format!("redis.call('{}') ", command.replace(' ', "','"));
+    let script = ["SADD $y m", "SUNIONSTORE $a $y", "SADD $z m"].map(call).concat();
+    for requests in [
+        "MULTI; ZINCRBY $y 1 m; ZUNIONSTORE $a 1 $y; SET $b v; EXEC".to_owned(),
+        "MULTI; SET $y v; COPY $y $a; SET $b v; EXEC".to_owned(),
+        "MULTI; RPUSH $y 1 2; LMOVE $y $a LEFT LEFT; SET $b v; EXEC".to_owned(),
+        format!("EVAL \"{script}\" 3 $a $y $z"),
+        format!("MULTI; SET $y v; MGET $y $a; EVAL \"{}\" 0; EXEC", {
+            ["SET $z v", "SET $a v"].map(call).concat()
+        }),
+        format!("EVAL \"{}\" 0", ["SET $y v", "MGET $y $a", "MSET $a v $z v"].map(call).concat()),
+    ] {
+        for (turns, is_demoted) in (0..30).flat_map(|turns| [(turns, true), (turns, false)]) {
+            let (mut sim, _) = primary_of_group();
+            let client = sim.connect(0);
+            sim.deliver_in_turn(client, &on_two_cores(&sim, &requests));
+            sim.run_until(turns, |_| false);
+            if is_demoted {
+                demote(&mut sim)
+            } else {
+                sim.broadcast(|| CoreEvent::Drain)
+            }
+            sim.run_until(3000, |sim| count_keys(sim) == 3);
+            let keys = count_keys(&sim);
+            assert!(keys == 3 || keys == 0, "{keys} keys, turn {turns}, {is_demoted}: {requests}");
+        }
+    }
+}
+
+#[test]
+fn a_reply_waits_for_the_replicas_of_what_its_steps_have_read() {
+    // The steps themselves do not wait.
+    for (requests, end) in [
+        ("MULTI; MGET $a $y; EXEC", "$-1\r\n"),
+        ("EVAL_RO \"return redis.call('EXISTS', KEYS[1], KEYS[2])\" 2 $a $y", ":0\r\n"),
+        ("BLMOVE $y $a LEFT LEFT 0.01", "*-1\r\n"),
+    ] {
+        let (mut sim, _) = primary_of_group();
+        let (writer, reader) = (sim.connect(1), sim.connect(0));
+        let has_reply = |sim: &SimNode| sim.connection(reader).received.ends_with(end.as_bytes());
+        sim.deliver_in_turn(writer, &on_two_cores(&sim, "RPUSH $y item; LPOP $y"));
+        sim.deliver_in_turn(reader, &on_two_cores(&sim, requests));
+        assert!(!sim.run_until(1000, has_reply), "{requests}");
+        let is_answered = sim.run_until(1000, |sim| {
+            sim.acknowledge_stream();
+            has_reply(sim)
+        });
+        assert!(is_answered, "{requests}");
     }
 }

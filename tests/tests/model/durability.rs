@@ -14,12 +14,15 @@ use eagle_node::{
     origin::ConnId,
 };
 use eagle_resp::RespValue;
+use eagle_shard::call::DbId;
 use eagle_tests::{
     first_seeds,
     raw_client::encode,
     sim::{SimNode, SimParams},
 };
 use memchr::memmem;
+
+use crate::demotion::on_two_cores;
 
 type ClientHandle = (usize, ConnId);
 
@@ -396,6 +399,35 @@ fn a_failed_sync_closes_the_client_of_a_running_script() {
     assert!(sim.fail_io(0, StorageOpKind::Sync, 5));
     assert!(sim.run_until(400, |sim| sim.connection(reader).closed));
     assert!(sim.connection(reader).received.is_empty());
+}
+
+#[test]
+fn a_transaction_that_cannot_read_from_a_failed_disk_is_not_kept_in_part() {
+    // It only reads on core 1, where the write of its source fails at each of its turns.
+    let script = "redis.call('SET', KEYS[1], 'v') redis.call('GET', KEYS[3]) \
+                  redis.call('SET', KEYS[2], 'v')";
+    for requests in [
+        "MULTI; SET $a v; COPY $y $b; EXEC".to_owned(),
+        "MULTI; COPY $y $b; SET $a v; EXEC".to_owned(),
+        format!("EVAL \"{script}\" 3 $a $b $y"),
+    ] {
+        for (turns, core) in (0..30).flat_map(|turns| [(turns, 0), (turns, 1)]) {
+            let mut sim = sim_node(0, 2, SyncMode::EverySec, 0);
+            let (writer, client) = (sim.connect(1), sim.connect(core));
+            sim.stalled = vec![false, true];
+            sim.deliver_in_turn(writer, &on_two_cores(&sim, "SET $y v"));
+            sim.run_until(50, |_| false);
+            sim.deliver_in_turn(client, &on_two_cores(&sim, &requests));
+            sim.run_until(turns, |_| false);
+            assert!(sim.fail_io(1, StorageOpKind::Write, 5));
+            sim.stalled = vec![false; 2];
+            sim.run_until(500, |_| false);
+            let mut rng = fastrand::Rng::with_seed(turns);
+            sim.restart(&Config::default(), true, &mut rng).expect("it starts");
+            let keys = sim.cores[0].shard().len(DbId(0));
+            assert_ne!(keys, 1, "turn {turns}, core {core}: {requests}");
+        }
+    }
 }
 
 #[test]

@@ -8,7 +8,8 @@
 //!
 //! A pipeline must not stop for each such response. One that waits for a sync has a notice ahead of
 //! it. Otherwise the client's core takes over the wait for replicas, so that no reply is pending
-//! when a transaction wants to start.
+//! when a transaction wants to start. It also does so within a transaction that may write, which
+//! must not lose a response when its replicas are gone.
 
 use std::ops::Range;
 

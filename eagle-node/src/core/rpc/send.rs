@@ -143,6 +143,9 @@ impl Core {
         if matches!(response.outcome, RequestOutcome::Offloaded) {
             return;
         }
+        if matches!(response.outcome, RequestOutcome::Failed) {
+            self.enlist_failed_shard(from, response.request_id);
+        }
         match response.request_id {
             RequestId::FanOut { fan_out, part } => {
                 self.on_fan_out_response(fan_out, part, response.outcome, bytes, now);

@@ -577,12 +577,14 @@ impl Core {
         (start, references): (usize, ReplyReferences),
     ) {
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
-        let in_transaction = context.meta.scope.is_locked();
-        // Replicas only get a transaction when it has ended, and its reply then waits for them. If
-        // this response waited instead, the keys would stay locked while a replica hangs.
         let (writes, watermarks) = (context.meta.spec.writes(), self.engine.gate.watermarks());
         let is_reply = matches!(request_id, RequestId::Reply { .. });
-        let (skips_replicas, mut is_unreplicated) = (in_transaction && (writes || is_reply), false);
+        // Replicas only get a transaction when it has ended, and its reply then waits for them. If
+        // this response waited instead, the keys would stay locked while a replica hangs, and a
+        // demotion or a shutdown would drop one command between the others.
+        let skips_replicas =
+            context.meta.is_among_writes() || context.meta.scope.is_locked() && is_reply;
+        let mut is_unreplicated = false;
         let waits_for = |position: DurablePosition| {
             let is_deferred =
                 is_reply && super::gated::defers_replicas(context.meta.role, position);
@@ -595,6 +597,10 @@ impl Core {
             }
         };
         let bytes = self.peers.links[from.index()].outbox.response_bytes();
+        if self.engine.has_refused_read_of_transaction(context) {
+            bytes.truncate(start);
+            return self.peers.respond(from, request_id, request_bytes, RequestOutcome::Failed);
+        }
         match executed.map(|executed| executed.durable_position.map(waits_for)) {
             Err(NoReply::Truncated) => {
                 self.peers.respond(from, request_id, request_bytes, RequestOutcome::Truncated);

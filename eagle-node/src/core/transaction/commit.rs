@@ -54,6 +54,19 @@ impl Core {
         }
     }
 
+    /// Called when a shard has dropped a response. An `EXEC` or a script goes on without that
+    /// command, so it must not commit. The shard cannot prepare, even if it has only read.
+    #[cold]
+    pub(crate) fn enlist_failed_shard(&mut self, shard: CoreId, request_id: RequestId) {
+        let conn = match request_id {
+            RequestId::Reply { conn, .. } => conn,
+            RequestId::FanOut { fan_out, .. } => self.ongoing.fan_outs[fan_out as usize].conn,
+        };
+        if self.sessions.get(conn).is_some_and(|it| it.is_in_transaction() && !it.is_preparing()) {
+            self.enlist_shard(shard, conn);
+        }
+    }
+
     /// Sends `Prepare` to the shards that write, once a transaction has sent all its writes. Its
     /// *fan-out* (the state of a command that awaits other cores), at `index`, also awaits their
     /// responses.

@@ -142,6 +142,8 @@ pub(crate) struct FanOut {
     pub reports: Vec<CoreReport>,
     /// Why the reply must never be sent.
     pub failure: Option<FanOutFailure>,
+    /// A response shows data that replicas may lack, so the reply must wait for them.
+    pub is_unreplicated: bool,
     /// The connection runs no further command until this one has finished.
     pub is_barrier: bool,
     /// The value that a node command passes to its merge step.
@@ -176,6 +178,7 @@ impl FanOut {
             memory: None,
             reports: Vec::new(),
             failure: None,
+            is_unreplicated: false,
             is_barrier: false,
             merge_arg: 0,
             reply_override: None,
@@ -219,7 +222,7 @@ pub(crate) struct FinishedFanOut {
     pieces: Vec<ReplyPiece>,
     failure: Option<FanOutFailure>,
     is_barrier: bool,
-    writes: bool,
+    awaits_replicas: bool,
     spec: &'static CommandSpec,
 }
 
@@ -236,11 +239,11 @@ impl FinishedFanOut {
         // A blocking command that got no data has written nothing. But these errors show the state
         // of a key, for which its locked steps have not awaited the replicas.
         let shows_key = reply.starts_with(b"-WRONGTYPE") || reply.starts_with(b"-NOGROUP");
-        let is_empty_reply =
-            [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil))
-                && !shows_key;
-        let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
-        let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
+        let awaits_replicas = match fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING) {
+            true if is_nil(&reply) => fan_out.is_unreplicated,
+            true if reply.starts_with(b"-") && !shows_key => false,
+            _ => fan_out.meta.spec.writes() || fan_out.is_unreplicated,
+        };
         Self {
             conn,
             reply_slot,
@@ -248,7 +251,7 @@ impl FinishedFanOut {
             pieces: Vec::new(),
             failure,
             is_barrier,
-            writes,
+            awaits_replicas,
             spec: fan_out.meta.spec,
         }
     }
@@ -412,7 +415,11 @@ impl Core {
         bytes: &[u8],
         now: TurnTime,
     ) {
+        if outcome.is_unreplicated() && !self.engine.gate.replicas.is_on() {
+            self.refresh_replica_gate();
+        }
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        fan_out.is_unreplicated |= outcome.is_unreplicated();
         let mut owned_bytes = bytes.len();
         match outcome {
             RequestOutcome::Reply { .. } | RequestOutcome::Unreplicated { .. } => {
@@ -569,7 +576,8 @@ impl Core {
     /// not wait for blocked clients, so the demotion would drop it.
     pub(crate) fn end_blocked_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
         self.metrics.record_fan_out_time(fan_out);
-        let finished = FinishedFanOut { writes: false, ..FinishedFanOut::new(fan_out, reply) };
+        let awaits_replicas = fan_out.is_unreplicated && is_nil(&reply);
+        let finished = FinishedFanOut { awaits_replicas, ..FinishedFanOut::new(fan_out, reply) };
         self.ongoing.finished_fan_outs.push(finished);
     }
 
@@ -592,7 +600,7 @@ impl Core {
             self.engine.locks.unlock_all_keys(Some((self.id, NO_CLIENT)), true);
             self.serve_after_unlock(now);
         }
-        let is_demoted = finished.writes && self.is_demoted();
+        let is_demoted = finished.awaits_replicas && self.is_demoted();
         let Some(session) = self.sessions.all.get_mut(finished.conn) else {
             return;
         };
@@ -607,7 +615,7 @@ impl Core {
         let is_in_transaction = session.is_in_transaction();
         if finished.failure.is_none() || is_in_transaction {
             let level = self.engine.durability_level(session.options.durability);
-            let end = match finished.writes {
+            let end = match finished.awaits_replicas {
                 true => self.engine.gate.replicas.require_position(level),
                 false => (replicated > 0).then(|| DurablePosition::replica_batch(replicated)),
             };
@@ -688,6 +696,10 @@ impl Core {
         }
         delay
     }
+}
+
+fn is_nil(reply: &[u8]) -> bool {
+    [&b"*-1"[..], b"$-1", b"_"].iter().any(|nil| reply.starts_with(nil))
 }
 
 /// The memory that a command holds while its session waits for it: its arguments. If it blocks, the
