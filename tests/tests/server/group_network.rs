@@ -113,6 +113,8 @@ pub(crate) struct GroupNetwork {
     pub(crate) login: Option<&'static str>,
     /// The nodes' wall clocks. Without these they have the real one.
     pub(crate) clocks: Vec<TestClock>,
+    /// Further environment variables, each with its node.
+    pub(crate) variables: Vec<(usize, &'static str, String)>,
 }
 
 impl GroupNetwork {
@@ -127,6 +129,7 @@ impl GroupNetwork {
             hosts: hosts.map(Arc::new),
             login: None,
             clocks: Vec::new(),
+            variables: Vec::new(),
         }
     }
 
@@ -160,9 +163,11 @@ impl GroupNetwork {
             args.extend(["--dir".to_owned(), volume.data_dir().display().to_string()]);
         }
         let args: Vec<&str> = args.iter().chain(options).map(String::as_str).collect();
-        let clock: Vec<_> =
+        let mut variables: Vec<_> =
             self.clocks.get(node).into_iter().flat_map(TestClock::variables).collect();
-        let start = || ServerProcess::start_at(binary, dir, address.port(), &clock, &args);
+        let own = self.variables.iter().filter(|(of, ..)| *of == node);
+        variables.extend(own.map(|(_, name, value)| (*name, value.as_str())));
+        let start = || ServerProcess::start_at(binary, dir, address.port(), &variables, &args);
         self.on_host(node, || volume.map_or_else(start, |volume| volume.run(start)))
     }
 

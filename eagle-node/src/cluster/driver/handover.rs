@@ -4,6 +4,7 @@
 use std::{
     sync::{
         Arc, Mutex,
+        atomic::Ordering,
         mpsc::{self, Receiver},
     },
     time::{Duration, Instant},
@@ -121,9 +122,13 @@ impl HandoverDriver {
     /// Starts a handover to a replica, because this node has a damaged key.
     pub(super) fn start_for_damage(&self, target: NodeId) {
         tracing::warn!("This primary has a damaged key, and hands over to {target}");
-        let driver = self.clone();
+        let (driver, mut request) = (self.clone(), HandoverRequest::to(Some(target)));
+        if self.shared.integrity.protects_replica.load(Ordering::Relaxed) {
+            // No write can finish, because that replica acknowledges nothing.
+            (request.is_forced, request.drain_timeout_ms) = (true, 0);
+        }
         let work = move || {
-            if let Err(reason) = driver.run(HandoverRequest::to(Some(target))) {
+            if let Err(reason) = driver.run(request) {
                 tracing::warn!("No replica takes over: {reason}");
             }
         };

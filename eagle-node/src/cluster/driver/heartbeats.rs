@@ -128,6 +128,7 @@ impl ClusterThread {
             no_failover: status.no_failover,
             replication_offset: status.replication_offset,
             is_unhealthy: status.health != ServiceHealth::Healthy,
+            has_lost_writes: status.outage.is_some(),
             last_seen_unix_ms: silence_ms.map_or(0, |ms| now_ms.saturating_sub(ms)),
             public_key: self.bus.admission.key_in_use(node.id, Instant::now()),
             ..NodeLink::default()

@@ -13,17 +13,26 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    sync::atomic::Ordering,
     time::Instant,
 };
 
 use smallvec::SmallVec;
 
-use super::{ReplicaLink, ReplicaState, ReplicationSource, in_sync::InSyncSet};
+use super::{
+    ReplicaLink, ReplicaState, ReplicationSource,
+    damage_guard::{DamageGuard, PoolIntegrity},
+    in_sync::InSyncSet,
+};
 use crate::{
     engine::replication::StreamBatchId,
     import::files::unix_ms,
     origin::CoreId,
-    shared::cluster::{ClusterView, PoolState},
+    shared::{
+        SharedState,
+        cluster::{ClusterView, PoolState},
+        heartbeat::ServiceFault,
+    },
     topology::NodeId,
 };
 
@@ -31,6 +40,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct GroupState {
     pub(super) in_sync: InSyncSet,
+    damage_guard: DamageGuard,
     /// The version of the cluster view that it has loaded.
     view_version: u64,
     /// Batches whose replies the cores are holding, and the stream offset after each.
@@ -50,6 +60,7 @@ impl GroupState {
     pub(super) fn new(started: Instant) -> Self {
         Self {
             in_sync: InSyncSet::default(),
+            damage_guard: DamageGuard::default(),
             view_version: u64::MAX,
             pending_batches: VecDeque::new(),
             pending_syncs: VecDeque::new(),
@@ -103,6 +114,19 @@ fn silent_nodes(view: &ClusterView) -> impl Iterator<Item = NodeId> {
     links.filter(move |(_, link)| silent.contains(&link.last_seen_unix_ms)).map(|(node, _)| *node)
 }
 
+fn pool_integrity(shared: &SharedState) -> PoolIntegrity {
+    let integrity = &shared.integrity;
+    // With tiering, only the heartbeat shows damage on the disk.
+    if integrity.has_damaged_keys() || shared.heartbeat.worst_fault() == Some(ServiceFault::Damaged)
+    {
+        PoolIntegrity::Damaged
+    } else if integrity.suspects_damage() {
+        PoolIntegrity::Verifying(integrity.verification_steps())
+    } else {
+        PoolIntegrity::Sound
+    }
+}
+
 impl ReplicationSource {
     /// Records that a core holds a batch's replies until the replicas have reached the current end
     /// of the stream.
@@ -152,6 +176,7 @@ impl ReplicationSource {
             group_state.pending_batches.clear();
             group_state.pending_syncs.clear();
             group_state.sync_requested_offset = 0;
+            group_state.damage_guard.record_election(now_ms);
             if self.shared.config().1.cluster.is_failover_group() {
                 silent_nodes(&view).for_each(|node| group_state.in_sync.set_leaving(node, true));
             }
@@ -217,6 +242,35 @@ impl ReplicationSource {
         }
     }
 
+    /// Keeps the replicas in sync that this node must not send a full sync.
+    fn protect_replicas(&mut self, now_ms: u64) {
+        let GroupState { in_sync, damage_guard, .. } = &mut self.group_state;
+        if !damage_guard.is_sound() {
+            damage_guard.update(pool_integrity(&self.shared), now_ms);
+        }
+        let has_any = in_sync.protect(|node| {
+            damage_guard.update(pool_integrity(&self.shared), now_ms);
+            // If replies do not wait, a handover could lose acknowledged writes.
+            if damage_guard.is_sound() || !self.shared.config().1.cluster.waits_for_replicas {
+                return false;
+            }
+            let is_connected = self.links.iter().any(|link| link.is_node(node));
+            let view = self.shared.cluster.view();
+            let peer = view.as_ref().and_then(|view| view.links.get(&node));
+            peer.is_some_and(|peer| damage_guard.protects(node, peer, is_connected, now_ms))
+        });
+        let published = &self.shared.integrity.protects_replica;
+        if published.load(Ordering::Relaxed) != has_any {
+            published.store(has_any, Ordering::Relaxed);
+            if has_any {
+                tracing::info!(
+                    "This primary has unverified or damaged data, so the replicas in sync get no \
+                     full sync from it"
+                );
+            }
+        }
+    }
+
     /// Releases the replies up to the committed offset, and those whose syncs have finished.
     fn release_replies(&mut self, committed: Option<u64>) {
         let GroupState { in_sync, pending_batches, pending_syncs, .. } = &mut self.group_state;
@@ -257,6 +311,7 @@ impl ReplicationSource {
         let (now, end) = (self.now, self.backlog.end());
         let now_ms = self.group_state.elapsed_ms(now);
         self.record_replica_acks(now_ms);
+        self.protect_replicas(now_ms);
         let (_, config) = self.shared.config();
         let group_state = &mut self.group_state;
         let min_replicas = config.replica.min_replicas as usize;

@@ -14,7 +14,8 @@
 //!   it was elected. Otherwise an acknowledgement in flight to the old primary could lose a write.
 //! - The same holds for syncs: each of these nodes has synced all that a reply has promised to be
 //!   synced. So any of them may be elected after a power failure.
-//! - An in-sync node keeps its data. It is removed from the set before a full sync.
+//! - An in-sync node keeps its data. It is removed from the set before a full sync, but not by a
+//!   primary that may be damaged ([`super::damage_guard`]).
 //! - An earlier primary that may still serve reads stays in sync, so each later primary waits for
 //!   it, however many elections follow.
 //!
@@ -72,6 +73,8 @@ struct ReplicaProgress {
     has_connected: bool,
     /// It waits for a snapshot, which it only gets once it is out of sync.
     awaits_snapshot: bool,
+    /// It may have the sound copy of a key that is damaged here.
+    is_protected: bool,
     /// How much of its acknowledged offset it has synced.
     synced_offset: u64,
     apply_lag: LagTimer,
@@ -322,6 +325,19 @@ impl InSyncSet {
         }
     }
 
+    /// Sets which of the in-sync replicas that do not receive the stream must stay in the set.
+    /// Returns whether there is any.
+    pub(super) fn protect(&mut self, mut protects: impl FnMut(NodeId) -> bool) -> bool {
+        let mut has_any = false;
+        for (node, progress) in &mut self.replicas {
+            progress.is_protected = progress.offset.is_none()
+                && self.group.as_ref().is_some_and(|(_, group)| group.in_sync.contains(node))
+                && protects(*node);
+            has_any |= progress.is_protected;
+        }
+        has_any
+    }
+
     /// Whether the previous primary has stopped serving reads.
     pub(super) fn is_sole_primary(&self, now_ms: u64) -> bool {
         self.previous_primary().is_none_or(|previous| !self.may_serve(previous, now_ms))
@@ -448,10 +464,11 @@ impl InSyncSet {
         let is_gone = |node: &NodeId| {
             self.replicas.get(node).is_none_or(|progress| {
                 let silent_ms = now_ms.saturating_sub(progress.last_heard_ms);
+                let lacks_stream = progress.awaits_snapshot
+                    || progress.offset.is_none() && silent_ms >= DISCONNECT_TIMEOUT_MS;
                 progress.is_leaving
                     || progress.is_async
-                    || progress.awaits_snapshot
-                    || progress.offset.is_none() && silent_ms >= DISCONNECT_TIMEOUT_MS
+                    || lacks_stream && !progress.is_protected
                     || progress.timeout_reason(now_ms).is_some()
             })
         };

@@ -29,6 +29,7 @@
 pub mod backlog;
 pub mod backup_feed;
 mod compatibility;
+mod damage_guard;
 mod driver;
 mod full_sync;
 mod group;

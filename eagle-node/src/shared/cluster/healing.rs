@@ -8,6 +8,8 @@
 //! the other node does not know of its damage yet, that sync fails. A replica keeps its data and
 //! its position until it has a whole snapshot, so the better copy is never discarded.
 
+use std::sync::atomic::Ordering;
+
 use crate::{
     shared::{SharedState, heartbeat::ServiceFault},
     topology::NodeId,
@@ -17,7 +19,7 @@ use crate::{
 const RETRY_MS_MIN: u64 = 5_000;
 const RETRY_MS_MAX: u64 = 600_000;
 /// How long the health of a node takes to reach the others.
-const REPORT_DELAY_MS: u64 = 1_000;
+pub(crate) const REPORT_DELAY_MS: u64 = 1_000;
 
 /// Paces the attempts of one role.
 #[derive(Debug, Default)]
@@ -35,6 +37,10 @@ impl HealingSchedule {
         as_primary: bool,
         now_ms: u64,
     ) -> Option<NodeId> {
+        if as_primary && shared.integrity.protects_replica.load(Ordering::Relaxed) {
+            // The group is down until an attempt succeeds.
+            self.next_attempt_ms = self.next_attempt_ms.min(now_ms + RETRY_MS_MIN);
+        }
         if now_ms < self.next_attempt_ms {
             return None;
         }
@@ -48,7 +54,8 @@ impl HealingSchedule {
             view.topology.group_of(view.me).filter(|it| (it.primary == view.me) == as_primary)?;
         let partner = group.in_sync.iter().copied().find(|node| {
             view.links.get(node).is_some_and(|link| {
-                let has_role = if as_primary { !link.no_failover } else { *node == group.primary };
+                let has_role =
+                    if as_primary { link.may_take_over() } else { *node == group.primary };
                 has_role && link.is_up && !link.is_unhealthy
             })
         });

@@ -151,6 +151,8 @@ pub struct NodeLink {
     pub no_failover: bool,
     /// It reports a fault that would prevent it from serving as a primary.
     pub is_unhealthy: bool,
+    /// It has lost its unsynced writes, and is only elected if all in-sync nodes have.
+    pub has_lost_writes: bool,
     /// Its replication offset at its last heartbeat, if its group has replicas.
     pub replication_offset: u64,
     /// The key that it uses on the cluster port, while the topology has none for it.
@@ -160,6 +162,11 @@ pub struct NodeLink {
 impl NodeLink {
     /// A live node is heard from several times within this many milliseconds.
     const SILENCE_MS_MAX: u64 = 3_000;
+
+    /// Whether the node may replace a damaged primary, if it is in sync and healthy.
+    pub(crate) fn may_take_over(&self) -> bool {
+        self.is_up && !self.no_failover && !self.has_lost_writes
+    }
 
     /// Whether the node was heard from recently. An open link is not enough, because another node
     /// may have taken over the address. A node that has just joined gets a grace period.

@@ -31,6 +31,8 @@ pub(crate) struct NodeIntegrity {
     pub(crate) has_cluster_file_failed: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
     pub(crate) backup_omits_keys: AtomicBool,
+    /// The replies of this primary wait for a replica that it must not send a full sync.
+    pub(crate) protects_replica: AtomicBool,
     pub(crate) missing_keys: MissingKeys,
     pub(crate) failed_pools: FailedPools,
 }

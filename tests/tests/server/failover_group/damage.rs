@@ -1,6 +1,8 @@
 //! A group heals a damaged key from a sound copy, and never discards a better one.
 
-use std::fs;
+use std::{fs, time::Duration};
+
+use eagle_pmem::test_hooks::{MARKS_VARIABLE, MarkAction, MarkFile, mark_index};
 
 use super::fixture::{LONG_TIMEOUT, TestGroup};
 use crate::damage::flip_bit;
@@ -51,6 +53,34 @@ fn a_damaged_primary_hands_over_to_the_sound_replica() {
     await_healing(&group, primary);
     group.wait_for_reply(replica, &format!("GET {replica}"), &format!("balance={replica}"));
     assert_eq!(group.wait_for_replicas(2), (primary + 2) % 3);
+}
+
+#[test]
+fn a_damaged_node_that_wins_an_election_sends_sound_replicas_no_full_sync() {
+    // All nodes are killed, and the sound ones take longer to load. The winner has no backlog.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    assert_eq!(group.on_primary("MSET 0 balance=0 1 balance=1 2 balance=2").1, "OK");
+    for node in [1, 2, 0] {
+        group.stop(node, "TERM");
+        group.start(node);
+        group.wait_for_replicas(2);
+    }
+    let primary = group.on_primary("SET later 1").0;
+    group.kill_all();
+    damage(&group, primary);
+    let marks_dir = tempfile::tempdir().expect("a folder");
+    for node in (0..3).filter(|node| *node != primary) {
+        let path = marks_dir.path().join(node.to_string());
+        let (marks, delay) = (MarkFile::create(&path).expect("a file"), Duration::from_secs(6));
+        marks.set_action(mark_index("transactions_resolved"), MarkAction::Sleep(delay));
+        group.network.variables.push((node, MARKS_VARIABLE, path.display().to_string()));
+    }
+    group.start_all();
+    group.wait_for_replicas(2);
+    for node in 0..3 {
+        assert!(!group.log(node).contains("Their earlier values stay"), "{}", group.logs());
+        group.wait_for_reply(node, &format!("GET {primary}"), &format!("balance={primary}"));
+    }
 }
 
 #[test]
