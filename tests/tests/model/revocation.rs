@@ -120,6 +120,27 @@ fn a_read_that_is_on_its_way_to_the_shards_is_checked_again() {
 }
 
 #[test]
+fn a_search_that_is_in_flight_is_checked_again() {
+    // The shards run it once the keys are unlocked. The loss of another permission does not count.
+    for seed in seeds(0..12) {
+        for search in ["FT.SEARCH index *", "FT.AGGREGATE index * LOAD 1 @text"] {
+            for (rule, is_denied) in [("-@search", true), ("resetkeys ~b", true), ("-lpos", false)]
+            {
+                let mut node = TwoClients::new(seed);
+                node.call("FT.CREATE index SCHEMA text TAG");
+                node.call("HSET a text secret");
+                node.lock_keys();
+                node.start(node.app, search);
+                node.call(&format!("ACL SETUSER app {rule}"));
+                let replies = node.finish();
+                let outcome = (replies.starts_with("-NOPERM"), replies.contains("secret"));
+                assert_eq!(outcome, (is_denied, !is_denied), "seed {seed}: {search}: {replies}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_new_password_ends_the_wait_of_a_client_without_a_login() {
     // It has connected while there was a password, and so is not logged in, as in Redis.
     for seed in seeds(0..12) {

@@ -49,6 +49,16 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: WAITING_COMMANDS,
     },
     SourceMutation {
+        name: "a search keeps revoked permissions",
+        file: "eagle-node/src/core/search/mod.rs",
+        original: "self.fan_out_denial_reply(conn, index, now)",
+        mutated: "None",
+        found_by: DetectingTest {
+            name: "revocation::a_search_that_is_in_flight_is_checked_again",
+            ..WAITING_COMMANDS
+        },
+    },
+    SourceMutation {
         name: "SCAN keeps revoked permissions",
         file: "eagle-node/src/core/transaction/fan_out.rs",
         original: "self.recheck_permissions(index, now)",
