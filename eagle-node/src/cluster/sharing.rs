@@ -62,6 +62,8 @@ pub(crate) enum SharingError {
     NodeDoesNotShare(NodeId),
     #[error("MASTERDOWN The failover group has not formed yet")]
     NotFormed,
+    #[error("CLUSTERDOWN The node has no leader, or has not caught up with it")]
+    NotCaughtUp,
     #[error("{}", crate::audit::UNCONFIRMED)]
     Unconfirmed,
     #[error("{0}")]
@@ -111,6 +113,19 @@ pub(crate) fn share(
         return if has_waited || is_script { Ok(deleted) } else { Err(SharingError::Unconfirmed) };
     }
     Err(SharingError::Proposal(TopologyError::Outdated.into()))
+}
+
+/// Waits until the node has each change of the users that was acknowledged by this monotonic time.
+pub(crate) fn wait_for_confirmation(shared: &SharedState, at_us: u64) -> Result<(), SharingError> {
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    let deadline = Instant::now() + TIMEOUT;
+    while !shared.cluster.are_users_confirmed(at_us) {
+        if Instant::now() > deadline {
+            return Err(SharingError::NotCaughtUp);
+        }
+        thread::sleep(TIMEOUT / 400);
+    }
+    Ok(())
 }
 
 /// The current view. A node that has no failover group yet would lose the change when it joins one.

@@ -177,16 +177,21 @@ pub enum ClusterChange {
 }
 
 impl JobTask {
-    /// Whether it proposes a change that needs a leader anyway. A failover may have to do without.
-    pub(crate) fn needs_leader(&self, config: &Config) -> bool {
+    /// Whether it proposes a change that needs a leader anyway. A node that `is_starting` has not
+    /// caught up with one yet, and may only get one through a takeover or another repair.
+    pub(crate) fn needs_leader(&self, config: &Config, is_starting: bool) -> bool {
         let needs_leader = |change: &ClusterChange| match change {
-            ClusterChange::Propose(entry) => !matches!(entry, TopologyEntry::ElectPrimary { .. }),
-            _ => false,
+            ClusterChange::Handover
+            | ClusterChange::GroupFailover
+            | ClusterChange::Propose(TopologyEntry::ElectPrimary { is_forced: false, .. }) => true,
+            ClusterChange::Propose(_) => !is_starting,
+            ClusterChange::Meet { .. } | ClusterChange::Reset { .. } => false,
         };
         match self {
             Self::Cluster(changes) => changes.iter().any(needs_leader),
             Self::ClusterIfEmpty { cluster_change, .. } => needs_leader(cluster_change),
-            Self::ChangeIndexDefinitions(_) => config.cluster.is_enabled,
+            Self::ChangeIndexDefinitions(_) => config.cluster.is_enabled && !is_starting,
+            Self::Failover { request: Some(_), .. } => config.cluster.is_failover_group(),
             _ => false,
         }
     }

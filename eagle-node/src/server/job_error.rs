@@ -34,8 +34,6 @@ pub(super) enum JobError {
     SaveUsers,
     #[error("{}", .0.error_line())]
     AuthorChanged(#[from] AuthorChanged),
-    #[error("CLUSTERDOWN The node has no leader, or has not caught up with it")]
-    NotCaughtUp,
     #[error("ERR no cluster")]
     NoCluster,
     #[error("ERR no thread for it: {0}")]

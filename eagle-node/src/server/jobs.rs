@@ -5,11 +5,7 @@
 //! I/O runs on a separate thread, because a hung disk must not block the main thread, which pings
 //! systemd's watchdog.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError, mpsc::Sender},
-    thread,
-    time::{Duration, Instant},
-};
+use std::sync::{Arc, Mutex, PoisonError, mpsc::Sender};
 
 use super::{job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings, upgrade};
 use crate::{
@@ -22,7 +18,6 @@ use crate::{
     },
     config::{Config, rewrite, users},
     core::{
-        author::ChangeAuthor,
         jobs::{BackgroundJob, ClusterChange, JobTask, SharedChange},
         offload::OffloadJob,
     },
@@ -110,19 +105,6 @@ impl SubmittedJob {
     }
 }
 
-/// Waits until a leader has confirmed the shared users, and checks a command against them.
-fn check_after_catch_up(shared: &SharedState, author: &ChangeAuthor) -> Result<(), JobError> {
-    const TIMEOUT: Duration = Duration::from_secs(8);
-    let deadline = Instant::now() + TIMEOUT;
-    while !shared.cluster.are_users_confirmed(author.sent_us) {
-        if Instant::now() > deadline {
-            return Err(JobError::NotCaughtUp);
-        }
-        thread::sleep(TIMEOUT / 400);
-    }
-    Ok(author.check(&shared.config().1.acl)?)
-}
-
 /// Runs a job that may block, on the job's own thread.
 fn run_blocking_job(
     task: &JobTask,
@@ -139,7 +121,8 @@ fn run_blocking_job(
             return sharing::share(shared, cluster, change, author).map_err(JobError::Sharing);
         }
         JobTask::AfterCatchUp(task, author) => {
-            check_after_catch_up(shared, author)?;
+            sharing::wait_for_confirmation(shared, author.sent_us).map_err(JobError::Sharing)?;
+            author.check(&shared.config().1.acl)?;
             return run_blocking_job(task, shared, context);
         }
         JobTask::FinalizeUpgrade => {

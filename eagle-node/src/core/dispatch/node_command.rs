@@ -77,13 +77,11 @@ impl Core {
     }
 
     /// Makes a proposal wait for the shared users if its login may have been revoked. Otherwise it
-    /// would commit when a partition ends. A provisional user may have to repair a node without a
-    /// leader.
+    /// would commit when a partition ends.
     fn defer_unconfirmed_change(&self, outcome: StartOutcome, call: &NodeCall<'_>) -> StartOutcome {
         match outcome {
             StartOutcome::BackgroundJob(task)
-                if task.needs_leader(&self.config)
-                    && !call.session.user.is_provisional
+                if task.needs_leader(&self.config, call.session.user.is_provisional)
                     && self.may_have_revoked(call.session, call.now) =>
             {
                 StartOutcome::BackgroundJob(JobTask::AfterCatchUp(

@@ -30,12 +30,16 @@ use std::{
 use eagle_resp::{ArgsBatch, DecodeLimits, Decoder, Reply};
 use tokio::{io::AsyncReadExt as _, time::sleep};
 
-use self::session::{NextStep, SentinelSession};
+use self::session::{ErrorLine, NO_AUTH, NextStep, SentinelSession};
 use super::{
     DiscoveryContext,
     accepted::{AcceptedClient, close_after_replies, establish, reject, send},
 };
-use crate::{cluster::driver::BusSocket, core::jobs::ClusterChange, os::threads::run_blocking};
+use crate::{
+    cluster::{driver::BusSocket, sharing},
+    core::jobs::ClusterChange,
+    os::threads::run_blocking,
+};
 
 /// The maximum size of a request. Real ones have a few dozen bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -125,7 +129,7 @@ impl SentinelConnection {
                 NextStep::Continue => {}
                 NextStep::Close => return Ok(false),
                 NextStep::FailOver => {
-                    let result = fail_over(context).await;
+                    let result = fail_over(&mut self.session, context).await;
                     self.session.audit_failover(result.as_ref().err().map(String::as_bytes));
                     let mut reply = Reply::new(&mut self.output, self.session.protocol);
                     match result {
@@ -148,7 +152,20 @@ impl SentinelConnection {
 }
 
 /// Makes an in-sync replica the primary, and waits for that. Fails with the error reply.
-async fn fail_over(context: &DiscoveryContext) -> Result<(), String> {
+async fn fail_over(
+    session: &mut SentinelSession,
+    context: &DiscoveryContext,
+) -> Result<(), String> {
+    // The node may have missed the revocation of this client's login.
+    let (shared, sent_us) = (Arc::clone(&context.node.shared), context.node.clock.mono_us());
+    let result = run_blocking(move || sharing::wait_for_confirmation(&shared, sent_us)).await;
+    result.map_err(|error| format!("ERR {error}"))?.map_err(|error| error.to_string())?;
+    let shared = &context.node.shared;
+    if !session.refresh_user(&shared.config().1) {
+        return Err(NO_AUTH.to_owned());
+    }
+    subcommands::check_may_fail_over(session, shared)
+        .map_err(|ErrorLine(line)| String::from_utf8_lossy(&line).into_owned())?;
     if context.is_failing_over.swap(true, Ordering::Relaxed) {
         return Err("INPROG Failover already in progress".to_owned());
     }

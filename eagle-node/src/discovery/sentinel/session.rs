@@ -60,7 +60,7 @@ pub(super) enum NextStep {
 }
 
 /// An error reply, without its `-`. It may quote the client's bytes.
-pub(super) struct ErrorLine(Vec<u8>);
+pub(super) struct ErrorLine(pub(super) Vec<u8>);
 
 impl<T: AsRef<[u8]>> From<T> for ErrorLine {
     fn from(line: T) -> Self {
@@ -218,7 +218,7 @@ impl SentinelSession {
     }
 
     /// Loads the user's current permissions. Returns false if it has lost its user.
-    fn refresh_user(&mut self, config: &Config) -> bool {
+    pub(super) fn refresh_user(&mut self, config: &Config) -> bool {
         let Some(user) = &mut self.user else { return true };
         let current = config.acl.verify_login(user, || Some(self.login));
         current.map(|current| *user = Arc::clone(current)).is_some()

@@ -8,7 +8,7 @@ use super::{
     instances::{GroupDescription, InstanceFields},
     session::{ErrorLine, NO_AUTH, NextStep, SentinelCall, SentinelSession, write_help},
 };
-use crate::table;
+use crate::{shared::SharedState, table};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SentinelSubcommand {
@@ -101,7 +101,7 @@ pub(super) fn execute(
             write_help("SENTINEL", &usage.each_ref().map(String::as_str), reply);
         }
         SentinelSubcommand::Failover => {
-            check_may_fail_over(session, call)?;
+            check_may_fail_over(session, &call.context.node.shared)?;
             if !snapshot.status.replicas().any(|replica| replica.is_up && replica.is_in_sync) {
                 return Err("NOGOODSLAVE No suitable replica to promote".into());
             }
@@ -132,15 +132,15 @@ fn parse(call: &SentinelCall<'_>) -> Result<SentinelSubcommand, ErrorLine> {
 }
 
 /// Checks that the client's user may run `FAILOVER`, which has the same effect.
-fn check_may_fail_over(
+pub(super) fn check_may_fail_over(
     session: &SentinelSession,
-    call: &SentinelCall<'_>,
+    shared: &SharedState,
 ) -> Result<(), ErrorLine> {
     let user = session.user.as_ref().ok_or(NO_AUTH)?;
     let row = table::find_named(b"failover").expect("FAILOVER is a command");
     let mut request = OwnedArgs::new();
     request.push(b"failover");
-    let indexes = call.context.node.shared.index_definitions.load();
+    let indexes = shared.index_definitions.load();
     user.check(row, request.as_args(), DbId(0), &indexes).map_err(|_| {
         let rest = b" has no permissions to run the 'sentinel|failover' command";
         [b"NOPERM User ", user.name(), rest].concat().into()

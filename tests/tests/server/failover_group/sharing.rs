@@ -4,10 +4,11 @@ use std::{env, fs, path::Path};
 
 use eagle_tests::{
     cluster::{ClusterNode, TestCluster},
+    ports::free_port,
     process::eagledb_path,
 };
 
-use super::fixture::{Connection, LONG_TIMEOUT, PATIENCE, TestGroup, words};
+use super::fixture::{Connection, LONG_TIMEOUT, PATIENCE, TestGroup, show, words};
 
 /// The SHA-1 of the script `return(1)`.
 const SHA: &str = "930269f31393d0be681588b6ab08dccee7d6bb67";
@@ -121,6 +122,39 @@ fn a_replica_without_a_majority_serves_reads_but_sets_no_secret() {
     assert_eq!(group.call(replica, "GET key"), "value");
     [primary, other].into_iter().for_each(|node| group.signal(node, "CONT"));
     group.wait_for_reply(replica, "CONFIG SET masterauth own", "OK");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_replica_without_a_majority_proposes_no_failover() {
+    // It would commit when the majority is back, although the client's user may have been deleted.
+    let (mut group, port) = (TestGroup::new(&LONG_TIMEOUT, None), free_port());
+    group.options[2].extend(words(&format!("--sentinel-port {port}")));
+    (0..3).for_each(|node| group.start(node));
+    group.wait_for_voters();
+    group.fail_over([group.wait_for_replicas(2), 0], "PING");
+    group.wait_for_reply(2, "ROLE", "connected");
+    let connect = || Connection::open(([127, 0, 0, 1], port).into(), PATIENCE).expect("it listens");
+    let mut sentinel = group.wait_for("a replica in sync", || {
+        let mut client = connect();
+        let replicas = client.text("SENTINEL REPLICAS main");
+        (replicas.matches("master-link-status ok").count() == 2).then_some(client)
+    });
+    (0..2).for_each(|node| group.signal(node, "STOP"));
+    group.wait_for_reply(2, "CONFIG SET masterauth own", "has not caught up");
+    let clients = ["", " FORCE", " TAKEOVER"].map(|mode| {
+        let mut client = group.connect(2);
+        client.send(&[words(&format!("CLUSTER FAILOVER{mode}"))]).expect("it reads");
+        client
+    });
+    let reply = sentinel.text("SENTINEL FAILOVER main");
+    assert!(reply.ends_with("has not caught up with it"), "{reply}");
+    for mut client in clients {
+        let reply = show(&client.reply().expect("a reply"));
+        assert!(reply.ends_with("has not caught up with it"), "{reply}");
+    }
+    (0..2).for_each(|node| group.signal(node, "CONT"));
+    group.wait_for_reply(2, "CLUSTER FAILOVER", "OK");
 }
 
 #[test]
