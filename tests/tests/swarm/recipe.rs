@@ -143,8 +143,6 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("redis idempotent-adds", "a stream keeps expired producers"),
     ("cluster idempotent-adds", "a migration forgets producers"),
     ("replicated-cluster idempotent-adds", "the same"),
-    ("group shards exec slow-marks", "the stop of a primary can leave an EXEC applied in part"),
-    ("bad-sector kill-during-start", "sound replicas sync in full with a damaged primary"),
     ("forced-failover", "a read that is waiting can see a write that the failover drops"),
     ("trust-in-ready", "a new node is ready before it votes"),
 ];

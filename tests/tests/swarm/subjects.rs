@@ -79,7 +79,8 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         WITH_FAILOVER,
         "failover",
         "lock-holder cut-link lasting-cut pause node-loss disk-loss standalone-run restore-folder \
-         host-power-loss slow-disk slow-marks scripts lists long-blocking primary-port config-set",
+         host-power-loss slow-disk slow-marks scripts lists long-blocking primary-port config-set \
+         exec",
     ),
     subject(
         "search",
