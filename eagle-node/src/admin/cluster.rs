@@ -168,14 +168,43 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::{collections::BTreeMap, sync::Arc};
+
+    use eagle_shard::slot::SlotId;
 
     use crate::{
         admin::tests::{respond, test_view},
         cluster::{ControlPlane, LocalNode, RaftTuning, bootstrap},
-        shared::cluster::{NodeLink, traffic::TrafficKind},
-        topology::NodeId,
+        shared::cluster::{ClusterView, NodeLink, RaftStatus, traffic::TrafficKind},
+        topology::{
+            GroupId, NodeEndpoints, NodeId, Topology, TopologyEntry, TopologyNode, TopologyProposal,
+        },
     };
+
+    #[test]
+    fn a_node_that_has_just_joined_a_failover_group_is_not_ready() {
+        // Until it becomes a replica, it has a group without slots, as a witness always does.
+        let mut topology = Topology::default();
+        for number in [1, 2] {
+            let (id, addresses) = (NodeId::new([number; 20]), NodeEndpoints::default());
+            let slots = (0..).map_while(SlotId::new).filter(|_| number == 1).collect();
+            let node = TopologyNode { id, incarnation: 1, addresses };
+            let entry = TopologyEntry::node_join(node, GroupId::new([number; 20]), slots);
+            topology.apply(&TopologyProposal { request_id: number.into(), entry }).unwrap();
+        }
+        for (number, is_witness, status) in [(1, false, 200), (2, false, 503), (2, true, 200)] {
+            let mut view = test_view(1);
+            let config = &mut Arc::make_mut(&mut view.config).cluster;
+            (config.failover_group, config.is_witness) = ("main".into(), is_witness);
+            view.shared.cluster.publish(ClusterView {
+                me: NodeId::new([number; 20]),
+                topology: Arc::new(topology.clone()),
+                raft: RaftStatus::default(),
+                links: BTreeMap::new(),
+            });
+            assert_eq!(respond("/ready", Some(&view)).status, status, "{number} {is_witness}");
+        }
+    }
 
     #[test]
     fn a_node_of_a_cluster_shows_it() {

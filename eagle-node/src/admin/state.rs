@@ -156,10 +156,15 @@ pub(super) fn is_waiting_for_cluster(view: &AdminView) -> bool {
 /// Why this replica could not take over, if so. Its primary must not be stopped meanwhile.
 fn out_of_sync_reason(view: &AdminView, access: AdminAccess) -> Option<String> {
     let cluster = view.shared.cluster.view()?;
-    let group = cluster.topology.group_of(cluster.me)?;
+    let config = &view.config.cluster;
+    // A node that has just joined a failover group is no replica yet.
+    let group = match config.is_failover_group() && !config.is_witness {
+        true => cluster.topology.failover_group()?,
+        false => cluster.topology.group_of(cluster.me)?,
+    };
     // An asynchronous replica is never in sync, and only needs its link.
-    let is_current = group.in_sync.contains(&cluster.me)
-        || view.config.cluster.is_async && view.shared.primary_link.is_up();
+    let is_current =
+        group.in_sync.contains(&cluster.me) || config.is_async && view.shared.primary_link.is_up();
     (group.primary != cluster.me && !is_current).then(|| {
         let link = view.shared.primary_link.status();
         let reason = match (link.is_up, &*link.down_reason) {
