@@ -7,33 +7,14 @@
 //!
 //! - When a node learns of a change after it, it verifies the logins since then again. For one by
 //!   certificate, the user only has to be enabled.
-//! - Access that would outlast the connection, through a join, a new secret or an announced
-//!   address, is granted only before it. So is the stream of a replica, which no core serves.
-//! - Until their first confirmation, a node's users are *provisional*: they can inspect and repair
-//!   the node, but use neither data nor users.
+//! - Until their first confirmation, a node's users are *provisional*.
+//! - [`super::unconfirmed`] decides what a client may do on a node without confirmed users.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use eagle_resp::Args;
-use eagle_shard::{call::DbId, glob, spec::SecretArgs};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Acl, AclUser, ChannelDefault, NODE_USER, password::PasswordHash, selector::AclSelector,
-};
-use crate::table::CommandRow;
-
-/// The upper bound on the permissions of a provisional user.
-const PROVISIONAL_RULES: &str = "allkeys allchannels +@all -@read -@write -@search -@scripting \
-    -@pubsub -acl +acl|whoami -cluster|getkeysinslot -debug -monitor -psync -sync";
-
-/// The directives that such a user may set. Others could expose data, or evict it.
-const REPAIR_DIRECTIVES: [&str; 5] =
-    ["loglevel", "maxclients", "cluster-node-timeout", "cluster-announce-*", "tls-*-file"];
-
-/// Why access that would outlast the connection is refused.
-pub(crate) const UNCONFIRMED: &str =
-    "the node has no leader, or has not caught up with it: try again";
+use super::{Acl, AclUser, NODE_USER, password::PasswordHash};
 
 /// When and how a client has logged in.
 #[derive(Clone, Copy, Debug)]
@@ -164,19 +145,6 @@ impl Acl {
             Arc::make_mut(user).is_provisional = is_provisional;
         }
     }
-}
-
-/// Whether a provisional user may send this request, if its own rules allow that.
-pub(crate) fn is_allowed_provisionally(row: &CommandRow, args: Args<'_>) -> bool {
-    static ALLOWED: LazyLock<AclSelector> = LazyLock::new(|| {
-        AclSelector::parse(PROVISIONAL_RULES.as_bytes(), ChannelDefault::All).expect("valid rules")
-    });
-    let repairs = |name| {
-        let matches = |it: &str| glob::matches(it.as_bytes(), name, glob::MatchCase::Ignore);
-        REPAIR_DIRECTIVES.into_iter().any(matches)
-    };
-    (row.spec.secret_args != SecretArgs::Settings || args.iter().skip(2).step_by(2).all(repairs))
-        && ALLOWED.check(row, args, DbId(0)).is_ok()
 }
 
 #[cfg(test)]

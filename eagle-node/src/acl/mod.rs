@@ -22,6 +22,7 @@ pub(crate) mod login;
 pub mod password;
 pub mod selector;
 mod unavailable;
+pub(crate) mod unconfirmed;
 pub mod user;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -111,6 +111,12 @@ impl AclUser {
         !self.is_enabled
     }
 
+    /// Whether another version of this user accepts the same logins.
+    pub(crate) fn has_same_logins(&self, other: &Self) -> bool {
+        (self.is_enabled, self.nopass) == (other.is_enabled, other.nopass)
+            && self.passwords == other.passwords
+    }
+
     /// Whether it can log in with this password.
     #[must_use]
     pub fn accepts_password(&self, password: &[u8]) -> bool {

@@ -17,7 +17,7 @@ use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{call::DbId, search::IndexCatalog};
 
 use crate::{
-    acl::{AclUser, DEFAULT_USER, login::is_allowed_provisionally},
+    acl::{AclUser, DEFAULT_USER, unconfirmed::RequiredUsers},
     core::metrics::stats::StatsSnapshot,
     origin::{PeerAddr, TurnTime},
     shared::{SharedState, logins::LoginError},
@@ -80,7 +80,7 @@ impl AdminAccess {
         let no_indexes = IndexCatalog::default();
         let may_run = |row: &CommandRow, args: Args<'_>| {
             user.check(row, args, DbId(0), &no_indexes).is_ok()
-                && (!user.is_provisional || is_allowed_provisionally(row, args))
+                && (!user.is_provisional || RequiredUsers::of(row) == RequiredUsers::Any)
         };
         let lists_keys = |row: &CommandRow, args: Args<'_>| user.may_read_all_keys(row, args);
         if !ADMIN_REQUESTS.iter().all(|request| passes(request, &may_run)) {

@@ -67,8 +67,8 @@ pub type WaiterId = u64;
 /// A client or another node that waits for the result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProposalWaiter {
-    /// A client.
-    Client(WaiterId),
+    /// A client, with the version of the shared users that have permitted its change.
+    Client(WaiterId, Option<u64>),
     /// Another node, or `eagle-node cluster`.
     Peer(WaiterId),
     /// Another node that is joining.
@@ -406,9 +406,15 @@ impl ControlPlane {
         }
     }
 
-    /// Submits a client's change.
-    pub fn submit_change(&mut self, waiter_id: WaiterId, change: ClusterChange) {
-        let waiter = ProposalWaiter::Client(waiter_id);
+    /// Submits a client's change. With `users_version`, its proposals are rejected once the shared
+    /// users have another version.
+    pub fn submit_change(
+        &mut self,
+        waiter_id: WaiterId,
+        change: ClusterChange,
+        users_version: Option<u64>,
+    ) {
+        let waiter = ProposalWaiter::Client(waiter_id, users_version);
         if self.is_stopped {
             return self.notify_waiter(waiter, Err(self.stopped_error()));
         }
@@ -681,7 +687,14 @@ impl ControlPlane {
     }
 
     /// Proposes a change repeatedly until it is applied or times out.
-    pub(super) fn submit_proposal(&mut self, waiter: ProposalWaiter, proposal: TopologyProposal) {
+    pub(super) fn submit_proposal(
+        &mut self,
+        waiter: ProposalWaiter,
+        mut proposal: TopologyProposal,
+    ) {
+        if let ProposalWaiter::Client(_, Some(users_version)) = waiter {
+            proposal.entry = self.topology().if_users(users_version, proposal.entry);
+        }
         let deadline = self.now_tick + PROPOSAL_TIMEOUT_TICKS;
         self.pending_proposals.push(PendingProposal { waiter, proposal, retry_at: 0, deadline });
         self.retry_proposals();
@@ -730,7 +743,7 @@ impl ControlPlane {
     ) {
         let action = match (waiter, result) {
             (ProposalWaiter::Nobody, _) => return,
-            (ProposalWaiter::Client(waiter_id), result) => {
+            (ProposalWaiter::Client(waiter_id, _), result) => {
                 ControlAction::ReplyToClient(waiter_id, result.map_err(|error| error.to_string()))
             }
             (ProposalWaiter::JoiningPeer(waiter_id), Ok(())) => {

@@ -372,7 +372,7 @@ impl ControlPlane {
             Some(RequestPurpose::Join) => {
                 matches!(
                     self.join_state,
-                    JoinState::Joining { waiter: ProposalWaiter::Client(_), .. }
+                    JoinState::Joining { waiter: ProposalWaiter::Client(..), .. }
                 )
             }
             _ => false,

@@ -22,11 +22,11 @@ use eagle_resp::OwnedArgs;
 
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
-    acl::{Acl, AclUser, AuthorChanged, DEFAULT_USER, SetUserError},
+    acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
     config::{Config, set::ConfigSetError, users},
     core::{
-        author::ChangeAuthor,
         jobs::{ClusterChange, NodeRequests, SharedChange},
+        users::CONFIRMATION_WAIT_US,
     },
     shared::{SharedState, cluster::ClusterView},
     topology::{
@@ -55,14 +55,12 @@ pub(crate) enum SharingError {
     File(String),
     #[error("ERR {0}")]
     Directive(ConfigSetError),
-    #[error("{}", .0.error_line())]
-    AuthorChanged(#[from] AuthorChanged),
     /// This node may run a release that cannot read the change.
     #[error("ERR Node {0} does not share users. Start all nodes with cluster-share-users yes")]
     NodeDoesNotShare(NodeId),
     #[error("MASTERDOWN The failover group has not formed yet")]
     NotFormed,
-    #[error("CLUSTERDOWN The node has no leader, or has not caught up with it")]
+    #[error("MASTERDOWN This node has not caught up with the shared users")]
     NotCaughtUp,
     #[error("{}", crate::audit::UNCONFIRMED)]
     Unconfirmed,
@@ -76,7 +74,6 @@ pub(crate) fn share(
     shared: &SharedState,
     cluster: &ClusterHandle,
     change: &SharedChange,
-    author: &ChangeAuthor,
 ) -> Result<i64, SharingError> {
     /// Changes of users from one node would only make each other retry.
     static USERS: Mutex<()> = Mutex::new(());
@@ -91,9 +88,6 @@ pub(crate) fn share(
             return if is_script { Ok(0) } else { Err(SharingError::NodeDoesNotShare(node)) };
         }
         let (_, config) = shared.config();
-        if !is_script {
-            author.check(&config.acl)?;
-        }
         let (entry, deleted) = entry_for(change, &view.topology, &config)?;
         // An entry that is too large must not even enter the log.
         let proposal = TopologyProposal { request_id: fastrand::u128(..), entry };
@@ -102,9 +96,10 @@ pub(crate) fn share(
             Err(ClusterChangeError::Refused(reply)) if reply == outdated => continue,
             result => result.map_err(SharingError::Proposal)?,
         }
-        if let SharedChange::SetPassword(args) = change
-            && !Config::needs_runtime(&args.pairs())
-        {
+        if let SharedChange::SetPassword(args) = change {
+            // If the main thread is needed, it has applied the other directives.
+            let [password, _] = args.split_password();
+            let args = if Config::needs_runtime(&args.pairs()) { &password } else { args };
             let set = |config: &Config| config.with_changes(&args.pairs(), args.is_local);
             shared.change_config(set).map_err(SharingError::Directive)?;
         }
@@ -117,7 +112,7 @@ pub(crate) fn share(
 
 /// Waits until the node has each change of the users that was acknowledged by this monotonic time.
 pub(crate) fn wait_for_confirmation(shared: &SharedState, at_us: u64) -> Result<(), SharingError> {
-    const TIMEOUT: Duration = Duration::from_secs(8);
+    const TIMEOUT: Duration = Duration::from_micros(CONFIRMATION_WAIT_US);
     let deadline = Instant::now() + TIMEOUT;
     while !shared.cluster.are_users_confirmed(at_us) {
         if Instant::now() > deadline {

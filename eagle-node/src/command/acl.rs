@@ -274,8 +274,9 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         Ok(Config { acl: acl.map_err(|error| error.error_line())?.into(), ..current.clone() })
     };
     let outcome = match core.config().cluster.shares_users() {
-        true => with_user(core.config())
-            .map(|_| share(call, SharedChange::SetUser(call.args.from(2).into()))),
+        true => {
+            with_user(core.config()).map(|_| share(SharedChange::SetUser(call.args.from(2).into())))
+        }
         false => core.shared().change_config(with_user).map(|()| StartOutcome::FanOut),
     };
     Ok(outcome.unwrap_or_else(|line: Vec<u8>| {
@@ -285,8 +286,8 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
 }
 
 /// Makes a change on all nodes of the cluster or group.
-pub(super) fn share(call: &NodeCall<'_>, change: SharedChange) -> StartOutcome {
-    StartOutcome::BackgroundJob(JobTask::Share(change, ChangeAuthor::of(call)))
+pub(super) fn share(change: SharedChange) -> StartOutcome {
+    StartOutcome::BackgroundJob(JobTask::Share(change))
 }
 
 fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -295,7 +296,7 @@ fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcom
         return Err(Error::Message("ERR The 'default' user cannot be removed"));
     }
     if core.config().cluster.shares_users() {
-        return Ok(share(call, SharedChange::DeleteUsers(call.args.from(2).into())));
+        return Ok(share(SharedChange::DeleteUsers(call.args.from(2).into())));
     }
     let deleted = std::cell::Cell::new(0);
     let changed = core.shared().change_config(|current| {
@@ -323,7 +324,7 @@ fn load_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, 
         return Err(Error::Message(NO_FILE));
     }
     Ok(match core.config().cluster.shares_users() {
-        true => share(call, SharedChange::LoadUsers),
+        true => share(SharedChange::LoadUsers),
         false => StartOutcome::BackgroundJob(JobTask::LoadUsers(ChangeAuthor::of(call))),
     })
 }

@@ -84,10 +84,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     }
     let pairs: Vec<(&[u8], &[u8])> =
         args.as_chunks::<2>().0.iter().map(|pair| (pair[0], pair[1])).collect();
-    let unavailable = pairs.iter().find_map(|pair| {
-        unavailable_change(core, *pair).or_else(|| unconfirmed_change(core, call, *pair))
-    });
-    if let Some((name, reason)) = unavailable {
+    if let Some((name, reason)) = pairs.iter().find_map(|pair| unavailable_change(core, *pair)) {
         let failure = SetFailure::InvalidValue(DirectiveError::NotAvailable(reason));
         let error = ConfigSetError::Rejected(name.into(), failure);
         call.reply.error_bytes(format!("ERR {error}").as_bytes());
@@ -99,7 +96,7 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         author: ChangeAuthor::of(call),
     };
     if core.config().shared_password(&pairs).is_some() {
-        return Ok(super::acl::share(call, SharedChange::SetPassword(configure)));
+        return Ok(super::acl::share(SharedChange::SetPassword(configure)));
     }
     // Some directives must first take effect outside the cores, which may fail.
     if Config::needs_runtime(&pairs) {
@@ -135,23 +132,6 @@ fn unavailable_change(
         }
         _ => None,
     }
-}
-
-/// The same for a secret, or an address that would get data, if the client's login may have been
-/// revoked. The value would stay when its connection is closed. Raft decides on a shared password
-/// instead.
-fn unconfirmed_change(
-    core: &Core,
-    call: &NodeCall<'_>,
-    (name, value): (&[u8], &[u8]),
-) -> Option<(&'static str, &'static str)> {
-    let name = table::find(name)?.name;
-    // An announced address may be reset, because a wrong one can keep the node from catching up.
-    let is_address =
-        name.ends_with("-url") || name.contains("-announce-") && !matches!(value, b"" | b"0");
-    let is_lasting = is_address || is_secret_directive(name.as_bytes()) && name != "requirepass";
-    (is_lasting && core.may_have_revoked(call.session, call.now))
-        .then_some((name, crate::acl::login::UNCONFIRMED))
 }
 
 fn set_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {

@@ -121,7 +121,7 @@ fn attach_replica(
     let (node, view) = (call.session.handshake().node, core.shared().cluster.view());
     let is_member = call.session.is_of_node()
         || node.zip(view).is_some_and(|(node, view)| view.public_key_of(node).is_none());
-    if !is_member && core.may_have_revoked(call.session, call.now) {
+    if !is_member && core.may_have_revoked(call.session, call.now.mono_us) {
         return Err(Error::Message(
             "NOMASTERLINK This node has not caught up with the shared users",
         ));

@@ -84,7 +84,7 @@ fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
     Ok(if !call.session.keys_are_locked() {
         StartOutcome::LockAllAndRestart
     } else if core.config().cluster.shares_scripts() && !call.session.is_internal() {
-        share(call, SharedChange::FlushScripts)
+        share(SharedChange::FlushScripts)
     } else {
         StartOutcome::FanOut
     })
@@ -107,7 +107,7 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
         ));
     }
     if !call.session.is_internal() && shared_scripts::needs_sharing(core, &call.args[2]) {
-        return Ok(share(call, SharedChange::LoadScript(call.args[2].to_vec())));
+        return Ok(share(SharedChange::LoadScript(call.args[2].to_vec())));
     }
     // Cached at once, so that it counts towards the limit for the next client in this event loop
     // turn. `true` pins it: it is not evicted, and stays until `SCRIPT FLUSH`.

@@ -416,7 +416,7 @@ impl TestNode {
                 self.step(core, CoreEvent::Sent { conn, bytes: len });
             }
         }
-        for BackgroundJob { fan_out, task } in actions.jobs {
+        for BackgroundJob { fan_out, task, .. } in actions.jobs {
             let shared = &Arc::clone(self.cores[core].shared());
             let mut merge_arg = 0;
             let result = match &task {

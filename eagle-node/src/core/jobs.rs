@@ -36,6 +36,8 @@ pub struct BackgroundJob {
     pub fan_out: u32,
     /// The work.
     pub task: JobTask,
+    /// The client, if its user is shared. The job's proposals are checked against that user.
+    pub author: Option<Box<ChangeAuthor>>,
 }
 
 /// The work of a background job.
@@ -52,12 +54,10 @@ pub enum JobTask {
     SaveUsers,
     /// Load the ACL file.
     LoadUsers(Box<ChangeAuthor>),
-    /// Run a job once the node has caught up with the shared users, if those permit its command.
-    AfterCatchUp(Box<Self>, Box<ChangeAuthor>),
     /// Raise the feature version.
     FinalizeUpgrade,
     /// Change users or scripts on all nodes of the cluster or failover group.
-    Share(SharedChange, Box<ChangeAuthor>),
+    Share(SharedChange),
     /// Change the function libraries, and persist them.
     ChangeLibraries(LibraryChange),
     /// Change the definitions of search indexes with a command, and persist them.
@@ -176,27 +176,6 @@ pub enum ClusterChange {
     GroupFailover,
 }
 
-impl JobTask {
-    /// Whether it proposes a change that needs a leader anyway. A node that `is_starting` has not
-    /// caught up with one yet, and may only get one through a takeover or another repair.
-    pub(crate) fn needs_leader(&self, config: &Config, is_starting: bool) -> bool {
-        let needs_leader = |change: &ClusterChange| match change {
-            ClusterChange::Handover
-            | ClusterChange::GroupFailover
-            | ClusterChange::Propose(TopologyEntry::ElectPrimary { is_forced: false, .. }) => true,
-            ClusterChange::Propose(_) => !is_starting,
-            ClusterChange::Meet { .. } | ClusterChange::Reset { .. } => false,
-        };
-        match self {
-            Self::Cluster(changes) => changes.iter().any(needs_leader),
-            Self::ClusterIfEmpty { cluster_change, .. } => needs_leader(cluster_change),
-            Self::ChangeIndexDefinitions(_) => config.cluster.is_enabled && !is_starting,
-            Self::Failover { request: Some(_), .. } => config.cluster.is_failover_group(),
-            _ => false,
-        }
-    }
-}
-
 /// The directives of a `CONFIG SET`.
 #[derive(Clone, Debug)]
 pub struct ConfigSetArgs {
@@ -221,6 +200,16 @@ impl ConfigSetArgs {
         Ok(changed)
     }
 
+    /// Splits the directives into `requirepass` and the others.
+    pub(crate) fn split_password(&self) -> [Self; 2] {
+        [true, false].map(|is_password| {
+            let mut pairs = self.pairs();
+            pairs.retain(|(name, _)| name.eq_ignore_ascii_case(b"requirepass") == is_password);
+            let pairs = pairs.into_iter().flat_map(<[&[u8]; 2]>::from).collect();
+            Self { pairs, ..self.clone() }
+        })
+    }
+
     /// The names and values as pairs.
     pub fn pairs(&self) -> Vec<(&[u8], &[u8])> {
         let args = self.pairs.as_args();
@@ -238,6 +227,7 @@ impl Core {
         session: &mut Session,
         context: &RequestContext<'_>,
         task: JobTask,
+        author: Option<Box<ChangeAuthor>>,
     ) -> DispatchFlow {
         let kind = match &task {
             JobTask::Migrate { migrated, .. } => FanOutKind::Migrate(Arc::clone(migrated)),
@@ -245,7 +235,7 @@ impl Core {
         };
         // It awaits one response, and the session runs nothing else meanwhile.
         let fan_out = self.begin_fan_out(session, context, kind, 1, true);
-        self.ongoing.jobs.push(BackgroundJob { fan_out, task });
+        self.ongoing.jobs.push(BackgroundJob { fan_out, task, author });
         DispatchFlow::Stop
     }
 

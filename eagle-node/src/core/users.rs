@@ -13,14 +13,16 @@ use crate::{
     acl::{
         self,
         login::{CertificateNames, LoginRecord},
+        unconfirmed::{self, RepairState, RequiredUsers},
     },
     audit::{self, AuditActor},
     config::Config,
     core::{
         Core,
+        blocked::{pause_state::may_replicate, table::WakeOn},
         call::{CoreCall, NodeCall, reload_config_on_core},
         cluster::failover_group,
-        connection::{Session, StopReason, client_info, state::UserState},
+        connection::{CloseState, Session, StopReason, client_info, state::UserState},
         dispatch::context::DispatchFlow,
         hold,
         rpc::report::CoreReport,
@@ -28,6 +30,9 @@ use crate::{
     origin::{ConnId, TurnTime},
     table::{self, CommandRow},
 };
+
+/// How long a command waits for confirmed users, in microseconds. It covers an election.
+pub(crate) const CONFIRMATION_WAIT_US: u64 = 8_000_000;
 
 /// What a change of the users means for a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,9 +178,8 @@ pub(super) fn check_provisional(
     core: &mut Core,
     session: &mut Session,
     row: &CommandRow,
-    args: Args<'_>,
 ) -> Option<DispatchFlow> {
-    if session.user.is_provisional { check_before_catch_up(core, session, row, args) } else { None }
+    if session.user.is_provisional { check_before_catch_up(core, session, row) } else { None }
 }
 
 #[cold]
@@ -183,14 +187,13 @@ fn check_before_catch_up(
     core: &mut Core,
     session: &mut Session,
     row: &CommandRow,
-    args: Args<'_>,
 ) -> Option<DispatchFlow> {
     let (flags, is_group) = (row.spec.flags, core.config.cluster.is_failover_group());
     let gets_loading_error =
         core.engine.is_node_loading() && !flags.contains(CommandFlags::LOADING);
     if session.is_internal()
         || gets_loading_error
-        || acl::login::is_allowed_provisionally(row, args)
+        || RequiredUsers::of(row) != RequiredUsers::CaughtUp
     {
         return None;
     }
@@ -208,8 +211,50 @@ fn check_before_catch_up(
     if core.config.cluster.reads_when_down && flags.contains(CommandFlags::READONLY) {
         return None;
     }
-    let code = if is_group { "MASTERDOWN" } else { "CLUSTERDOWN" };
-    Some(session.reply_error(format!("{code} This node has not caught up with the shared users")))
+    Some(refuse_unconfirmed(core, session))
+}
+
+/// Checks a node command that needs confirmed users ([`unconfirmed`]). Returns `Some` if it is
+/// refused, or waits. Then it starts again with all checks.
+pub(super) fn check_confirmed(
+    core: &mut Core,
+    session: &mut Session,
+    (row, args): (&CommandRow, Args<'_>),
+    now: TurnTime,
+) -> Option<DispatchFlow> {
+    if RequiredUsers::of(row) != RequiredUsers::Confirmed || session.is_of_node() {
+        return None;
+    }
+    // On a slow link, each confirmation has expired when it arrives.
+    let sent_us = session.access.awaits_users_since_us.take().unwrap_or(now.mono_us);
+    // No change of the users replies while a primary without it has its lease.
+    let is_leased_write =
+        (row.spec.writes() || may_replicate(row.spec)) && core.has_user_lease(now);
+    let is_starting = session.user.is_provisional;
+    if !is_starting && (is_leased_write || !core.may_have_revoked(session, sent_us)) {
+        return None;
+    }
+    let state = core.shared.cluster.view().map(|view| RepairState {
+        is_starting,
+        is_alone: view.topology.nodes().count() == 1,
+        is_sole_voter: view.raft.voters.iter().eq([&view.me]),
+    });
+    if state.is_some_and(|state| unconfirmed::is_repair(row, args, state)) {
+        return None;
+    }
+    let holds_locks = session.keys_are_locked() || core.hold.in_transaction();
+    let is_closing = core.engine.draining || session.close_state != CloseState::Open;
+    if holds_locks || is_closing || now.mono_us > sent_us + CONFIRMATION_WAIT_US {
+        return Some(refuse_unconfirmed(core, session));
+    }
+    session.access.awaits_users_since_us = Some(sent_us);
+    core.pause_session_until(WakeOn::NextTick, session, row.spec);
+    Some(DispatchFlow::Wait)
+}
+
+fn refuse_unconfirmed(core: &Core, session: &mut Session) -> DispatchFlow {
+    let code = if core.config.cluster.is_failover_group() { "MASTERDOWN" } else { "CLUSTERDOWN" };
+    session.reply_error(format!("{code} This node has not caught up with the shared users"))
 }
 
 impl Core {
@@ -222,11 +267,12 @@ impl Core {
         }
     }
 
-    /// Whether a change that this core does not know may have revoked a session's login.
-    pub(crate) fn may_have_revoked(&self, session: &Session, now: TurnTime) -> bool {
+    /// Whether a change that this core does not know may have revoked a session's login by this
+    /// monotonic time.
+    pub(crate) fn may_have_revoked(&self, session: &Session, at_us: u64) -> bool {
         // The core may not have loaded the confirmed users yet.
         let is_confirmed = || {
-            self.shared.cluster.are_users_confirmed(now.mono_us)
+            self.shared.cluster.are_users_confirmed(at_us)
                 && self.shared.config().1.acl.is_login_current(&session.user)
         };
         self.config.cluster.shares_users() && !session.is_internal() && !is_confirmed()

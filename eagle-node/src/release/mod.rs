@@ -105,6 +105,11 @@ impl FeatureVersion {
         self.formats().cluster >= 4
     }
 
+    /// Whether a proposal can depend on the version of the shared users.
+    pub(crate) fn allows_user_conditions(self) -> bool {
+        self.formats().cluster >= 4
+    }
+
     pub(crate) fn is_first(&self) -> bool {
         *self == Self::FIRST
     }

@@ -64,15 +64,16 @@ impl SubmittedJob {
     /// Runs the job, inline or on its own thread, and notifies the core.
     pub(super) fn run(self, settings: &ProcessSettings<'_>, context: &JobContext) {
         // `command_id` identifies the waiting command on its core.
-        let Self { job: BackgroundJob { fan_out: command_id, task }, reply_to } = self;
+        let Self { job: BackgroundJob { fan_out: command_id, task, author }, reply_to } = self;
         if let JobTask::ConfigSet(configure) = &task {
             let result = settings.apply(configure).map(|()| 0).map_err(JobError::ConfigSet);
             return send_result(&reply_to, settings.waker, command_id, result);
         }
         // A shared password cannot be taken back, so the directives that may fail come first.
-        if let JobTask::Share(SharedChange::SetPassword(configure), _) = &task
+        if let JobTask::Share(SharedChange::SetPassword(configure)) = &task
             && Config::needs_runtime(&configure.pairs())
-            && let Err(error) = settings.apply(configure).map_err(JobError::ConfigSet)
+            && let [_, others] = configure.split_password()
+            && let Err(error) = settings.apply(&others).map_err(JobError::ConfigSet)
         {
             return send_result(&reply_to, settings.waker, command_id, Err(error));
         }
@@ -94,7 +95,10 @@ impl SubmittedJob {
         }
         let (shared, waker, sender) =
             (settings.handles.shared.clone(), settings.waker.clone(), reply_to.clone());
-        let context = context.clone();
+        let mut context = context.clone();
+        if let Some((cluster, author)) = context.cluster.as_mut().zip(author) {
+            *cluster = Arc::new(cluster.on_behalf_of(author));
+        }
         let work = move || {
             let result = run_blocking_job(&task, &shared, &context);
             send_result(&sender, &waker, command_id, result);
@@ -116,14 +120,9 @@ fn run_blocking_job(
             changes.iter().try_for_each(|change| change_cluster(context, shared, change))?;
             return Ok(changes.len() as i64);
         }
-        JobTask::Share(change, author) => {
+        JobTask::Share(change) => {
             let cluster = context.cluster.as_ref().ok_or(JobError::NoCluster)?;
-            return sharing::share(shared, cluster, change, author).map_err(JobError::Sharing);
-        }
-        JobTask::AfterCatchUp(task, author) => {
-            sharing::wait_for_confirmation(shared, author.sent_us).map_err(JobError::Sharing)?;
-            author.check(&shared.config().1.acl)?;
-            return run_blocking_job(task, shared, context);
+            return sharing::share(shared, cluster, change).map_err(JobError::Sharing);
         }
         JobTask::FinalizeUpgrade => {
             upgrade::finalize(shared, context.cluster.as_deref()).map_err(JobError::Finalize)?;
@@ -272,7 +271,6 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         | JobTask::QueryNodes(_)
         | JobTask::Cluster(_)
         | JobTask::Share(..)
-        | JobTask::AfterCatchUp(..)
         | JobTask::FinalizeUpgrade
         | JobTask::ImportSlots { .. }
         | JobTask::AwaitSlotMigration(_)

@@ -229,6 +229,14 @@ pub enum TopologyEntry {
         /// The change.
         entry: Box<TopologyEntry>,
     },
+    /// A change that is rejected if the shared users have changed in the meantime. It needs feature
+    /// version 4.
+    IfUsers {
+        /// The version of the users that have permitted it.
+        version: u64,
+        /// The change.
+        entry: Box<TopologyEntry>,
+    },
 }
 
 impl TopologyEntry {

@@ -282,6 +282,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{release::FeatureVersion, topology::TopologyProposal};
 
     #[test]
     fn the_oldest_scripts_make_room_for_new_ones() {
@@ -296,6 +297,30 @@ mod tests {
         let too_large = "x".repeat(SCRIPTS_BYTES_MAX);
         assert_eq!(topology.load_script(&too_large, 9), Err(TopologyError::TooLargeToShare));
         assert!(topology.shared_scripts().contains(&script(3)));
+    }
+
+    #[test]
+    fn a_conditional_entry_does_not_outlast_its_users() {
+        // They change before or after the entry is made. Older releases know only `IfVersion`.
+        for feature_version in [FeatureVersion::FIRST, FeatureVersion::NEWEST] {
+            let mut topology = Topology::new(feature_version);
+            let apply = |topology: &mut Topology, entry| {
+                topology.apply(&TopologyProposal { request_id: fastrand::u128(..), entry })
+            };
+            let flush = |topology: &Topology, version| {
+                topology.if_users(version, TopologyEntry::FlushScripts { list_id: 1 })
+            };
+            let (early, condition) = (flush(&topology, 0), topology.users_condition());
+            let is_known = matches!(early, TopologyEntry::IfVersion { .. });
+            assert_eq!(is_known, feature_version == FeatureVersion::FIRST);
+            let users = vec![("app".to_owned(), None)];
+            let deletion = TopologyEntry::SetUsers { base_version: 0, users, is_configured: false };
+            assert_eq!(apply(&mut topology, deletion), Ok(()));
+            assert_ne!(topology.users_condition(), condition);
+            let entries = [early, flush(&topology, 0), flush(&topology, 1)];
+            let results = entries.map(|entry| apply(&mut topology, entry).is_ok());
+            assert_eq!(results, [false, false, true]);
+        }
     }
 
     #[test]

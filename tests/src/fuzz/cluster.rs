@@ -65,6 +65,7 @@ const RULES: &GrammarRules = &[
         r#"{"MoveAttempt":{"id":‹id›,"number":‹u64›,"by":‹id›}}"#,
         r#"{"MoveEnd":{"id":‹id›,"number":‹u64›}}"#,
         r#"⟦{"IfSame":{"version":‹u64›,"entry":⟧‹entry›⟦}}⟧"#,
+        r#"{"IfUsers":{"version":‹u64›,"entry":‹entry›}}"#,
     ]),
     ("move", &[r#"{"id":‹id›,"slots":‹slots›,"from":‹id›,"into":‹id›}"#]),
     ("node", &[

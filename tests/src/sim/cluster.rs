@@ -356,7 +356,7 @@ impl SimCluster {
         change: ClusterChange,
     ) -> Result<(), String> {
         if let Some(plane) = &mut self.hosts[host].control {
-            plane.submit_change(ticket, change);
+            plane.submit_change(ticket, change, None);
             self.drive(host)?;
         }
         Ok(())

@@ -126,7 +126,7 @@ impl SimNode {
     /// Completes the jobs and snapshots that are due.
     pub(super) fn poll_process(&mut self) {
         let (turn, now) = (self.turn, self.now());
-        for (_, core, BackgroundJob { fan_out, task }) in
+        for (_, core, BackgroundJob { fan_out, task, .. }) in
             self.process.jobs.extract_if(.., |(due, ..)| *due <= turn).collect::<Vec<_>>()
         {
             let result = self.run_job(&task).map(|()| 0);

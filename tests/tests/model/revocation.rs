@@ -211,6 +211,28 @@ fn a_running_transaction_changes_no_users_once_it_has_lost_that_permission() {
 }
 
 #[test]
+fn a_running_transaction_does_not_undo_a_lockout_after_its_login_was_lost() {
+    // As in Redis, a lost login alone does not stop the connection.
+    for seed in seeds(0..12) {
+        for lockout in ["PING", "ACL SETUSER app off", "CLIENT KILL USER app"] {
+            let mut node = TwoClients::new(seed);
+            node.call("ACL SETUSER app resetpass >new");
+            node.start(
+                node.app,
+                &format!("MULTI; {SLOW_SCRIPT} 1 a; ACL SETUSER app on >own; EXEC"),
+            );
+            node.call(lockout);
+            let before = node.call("ACL LIST");
+            let subscriber = node.sim.connect(0);
+            node.sim.request(subscriber, &["SUBSCRIBE", "stop"]);
+            // It waits for the transaction's locks.
+            node.call("FLUSHALL");
+            assert_eq!(node.call("ACL LIST") == before, lockout != "PING", "{seed}: {lockout}");
+        }
+    }
+}
+
+#[test]
 fn a_transaction_that_changes_its_own_user_goes_on_with_the_new_permissions() {
     // As in Redis.
     for seed in seeds(0..12) {

@@ -105,7 +105,7 @@ impl HandoverDriver {
         let sender = results.clone();
         // The receiver is gone if the result comes too late.
         let on_result = Box::new(move |result| drop(sender.send(HandoverEvent::Decided(result))));
-        let change = ControlEvent::ClusterChange(ClusterChange::Propose(entry), on_result);
+        let change = ControlEvent::ClusterChange(ClusterChange::Propose(entry), None, on_result);
         if self.events.blocking_send(change).is_err() {
             let _ = results.send(HandoverEvent::Decided(Err(ClusterChangeError::ShuttingDown)));
         }

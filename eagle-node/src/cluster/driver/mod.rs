@@ -25,6 +25,7 @@ mod reconcile;
 mod recover_command;
 pub(crate) mod seed_survey;
 mod setup;
+mod submit;
 mod users;
 
 use std::{
@@ -84,7 +85,10 @@ use crate::{
         PrimaryLease, RaftTuning, RpcError, StateWrite, StoreError, WaiterId,
     },
     config::Config,
-    core::jobs::{ClusterChange, NodeRequests},
+    core::{
+        author::ChangeAuthor,
+        jobs::{ClusterChange, NodeRequests},
+    },
     os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError, threads::spawn_named},
     replication::replica::{ReplicaController, cluster_role::RoleTracker, read_synced_group},
     shared::{SharedState, replication::failover::FailoverRequest, shutdown::ShutdownState},
@@ -119,7 +123,8 @@ pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), ClusterChangeError>) +
 
 /// A message to the cluster thread.
 pub(super) enum ControlEvent {
-    ClusterChange(ClusterChange, ReplyCallback),
+    /// With the version of the shared users that have permitted it, if it depends on them.
+    ClusterChange(ClusterChange, Option<u64>, ReplyCallback),
     Raft {
         cluster: u64,
         node: NodeId,
@@ -161,7 +166,7 @@ impl fmt::Debug for ControlEvent {
 }
 
 /// The handle of a running node's cluster thread.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClusterHandle {
     /// The options for connections to other nodes.
     pub(crate) bus: BusOptions,
@@ -170,7 +175,10 @@ pub(crate) struct ClusterHandle {
     searches: UnboundedSender<PendingSearch>,
     /// Hands the primary's role over to a replica.
     handover: HandoverDriver,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Arc<Mutex<Option<JoinHandle<()>>>>,
+    shared: Arc<SharedState>,
+    /// The client for which this handle submits changes, if its user is shared.
+    author: Option<Box<ChangeAuthor>>,
     /// Records how far the pools (the shards' log files) are written. `None` if the node has none.
     pub(crate) position_recorder: Option<Arc<PositionRecorder>>,
 }
@@ -234,7 +242,7 @@ impl ClusterHandle {
             control_plane,
             store,
             links: BusLinks::new(bus.clone(), events.clone()),
-            bus: bus.clone(),
+            bus,
             shared: Arc::clone(shared),
             events: events.clone(),
             config_version,
@@ -242,7 +250,7 @@ impl ClusterHandle {
             is_port_local: listeners.iter().all(setup::is_loopback),
             is_unprotected: false,
             members_version: None,
-            position_recorder: position_recorder.clone(),
+            position_recorder,
             ticks: 0,
             has_stopped: false,
             last_waiter_id: 0,
@@ -260,7 +268,6 @@ impl ClusterHandle {
             users: UserSync::new(shared),
             reconcile: ReconcileState::new(&config).map_err(StartError::File)?,
         };
-        let handover = cluster_thread.handover.clone();
         cluster_thread.start_pool_check();
         let system = |error| StartError::System { operation: "start the cluster's thread", error };
         let runtime =
@@ -270,14 +277,32 @@ impl ClusterHandle {
         cluster_thread.warn_if_unprotected(&shared.config().1);
         let group = read_synced_group(Path::new(&config.dir)).map_err(StartError::File)?;
         cluster_thread.roles = RoleTracker::at_start(shared, group.or(former_group), has_left);
-        let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
+        Self::spawn(runtime, cluster_thread, (listeners, receiver), loopback)
+            .map(Some)
+            .map_err(system)
+    }
+
+    /// Starts the thread and the tasks of the cluster port.
+    fn spawn(
+        runtime: tokio::runtime::Runtime,
+        state: ClusterThread,
+        (listeners, receiver): (Vec<TcpListener>, Receiver<ControlEvent>),
+        loopback: &Arc<LoopbackListeners>,
+    ) -> std::io::Result<Self> {
+        let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: state.shared.clone() };
         let (publish_sender, searches) =
-            spawn_bus_tasks(&runtime, (port, listeners), &bus, &events, &inbound);
-        let thread = spawn_thread(runtime, cluster_thread, receiver).map_err(system)?;
-        let thread = Mutex::new(Some(thread));
-        let handle =
-            Self { bus, events, publish_sender, searches, handover, thread, position_recorder };
-        Ok(Some(handle))
+            spawn_bus_tasks(&runtime, (state.port, listeners), &state.bus, &state.events, &inbound);
+        Ok(Self {
+            bus: state.bus.clone(),
+            events: state.events.clone(),
+            publish_sender,
+            searches,
+            handover: state.handover.clone(),
+            shared: inbound.shared,
+            author: None,
+            position_recorder: state.position_recorder.clone(),
+            thread: Arc::new(Mutex::new(Some(spawn_thread(runtime, state, receiver)?))),
+        })
     }
 
     /// Sends search requests to other nodes. `on_result` is called when all have responded.
@@ -296,19 +321,6 @@ impl ClusterHandle {
     pub(crate) fn attach_replica_controller(&self, replica_controller: Arc<ReplicaController>) {
         // The thread only exits at shutdown.
         let _ = self.events.blocking_send(ControlEvent::AttachReplica(replica_controller));
-    }
-
-    /// Submits a client's change, and waits for the result.
-    pub(crate) fn submit_change(&self, change: ClusterChange) -> Result<(), ClusterChangeError> {
-        let (on_result, result_receiver) = mpsc::channel();
-        let on_result = Box::new(move |result| {
-            // The job waits for the result.
-            let _ = on_result.send(result);
-        });
-        self.events
-            .blocking_send(ControlEvent::ClusterChange(change, on_result))
-            .map_err(|_| ClusterChangeError::ShuttingDown)?;
-        result_receiver.recv().map_err(|_| ClusterChangeError::ShuttingDown)?
     }
 
     /// Carries out a client's `FAILOVER` on the primary of a failover group.
@@ -528,10 +540,10 @@ impl ClusterThread {
 
     fn handle_event(&mut self, event: ControlEvent) {
         match event {
-            ControlEvent::ClusterChange(change, on_result) => {
+            ControlEvent::ClusterChange(change, users_version, on_result) => {
                 self.last_waiter_id += 1;
                 self.pending_changes.insert(self.last_waiter_id, on_result);
-                self.control_plane.submit_change(self.last_waiter_id, change);
+                self.control_plane.submit_change(self.last_waiter_id, change, users_version);
             }
             ControlEvent::Raft { cluster, node, from, message } => {
                 self.last_heard.insert(node, self.clock.mono_us());

@@ -260,9 +260,19 @@ impl Core {
 
     /// Stops a session before a command, until [`Self::resume_paused_clients`].
     pub(crate) fn pause_session(&mut self, session: &mut Session, spec: &'static CommandSpec) {
+        self.pause_session_until(WakeOn::PauseEnds, session, spec);
+    }
+
+    /// Stops a session before a command, until an event.
+    pub(crate) fn pause_session_until(
+        &mut self,
+        event: WakeOn,
+        session: &mut Session,
+        spec: &'static CommandSpec,
+    ) {
         session.activity.last_command = Some(spec);
         self.sessions.blocked_count += 1;
-        self.ongoing.parked.add_client(WakeOn::PauseEnds, session, StopReason::Paused);
+        self.ongoing.parked.add_client(event, session, StopReason::Paused);
     }
 
     /// Whether the node is waiting for its replicas before it shuts down.

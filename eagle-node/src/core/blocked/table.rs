@@ -22,7 +22,8 @@ pub(crate) enum WakeOn {
     Space,
     /// A short timer: other threads may have released memory, a library or a frozen slot.
     Retry,
-    /// The next tick: a script that has already run for seconds is blocking the command.
+    /// The next tick: a script that has already run for seconds is blocking the command, or it
+    /// waits for confirmed users.
     NextTick,
     /// A blocked command is paused. Each turn checks whether the pause has ended or the command has
     /// timed out.

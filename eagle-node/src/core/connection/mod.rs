@@ -234,6 +234,7 @@ impl Session {
                 user_state: UserState::Current,
                 user_id: AclUser::NO_ID,
                 feed_started_us: 0,
+                awaits_users_since_us: None,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,
@@ -364,6 +365,7 @@ impl Session {
     /// uses up an `ASKING`, which would otherwise apply to the next command: that one could write a
     /// key on the importing node while the source still has it.
     pub(crate) fn on_command_refused(&mut self) {
+        self.access.awaits_users_since_us = None;
         self.flag_transaction_dirty();
         if let Some(routing) = &mut self.routing {
             routing.asking_command = None;

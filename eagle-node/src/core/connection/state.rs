@@ -61,6 +61,8 @@ pub(crate) struct AccessState {
     pub(crate) user_id: u64,
     /// When it has last started a feed, in monotonic microseconds.
     pub(crate) feed_started_us: u64,
+    /// Since when its next command waits for confirmed users, in monotonic microseconds.
+    pub(crate) awaits_users_since_us: Option<u64>,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

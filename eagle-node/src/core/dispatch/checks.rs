@@ -46,7 +46,7 @@ impl Core {
             if let Err(denied) = session.user.check(row, args, db, self.shard().catalog()) {
                 return Some(self.reject_denied(session, (row, args), denied, now));
             }
-            if let Some(flow) = users::check_provisional(self, session, row, args) {
+            if let Some(flow) = users::check_provisional(self, session, row) {
                 return Some(flow);
             }
         }

@@ -15,8 +15,8 @@ use crate::{
         call::{NodeCall, NodeHandler, StartOutcome},
         connection::{Session, StopReason, connection_span},
         dispatch::checks::error_line,
-        jobs::JobTask,
         transaction::key_analysis::KeyScope,
+        users,
     },
     engine::request::RequestMeta,
     origin::TurnTime,
@@ -34,6 +34,11 @@ impl Core {
         now: TurnTime,
         row: &'static CommandRow,
     ) -> DispatchFlow {
+        let shares_users = self.config.cluster.shares_users();
+        if shares_users && let Some(flow) = users::check_confirmed(self, session, (row, args), now)
+        {
+            return flow;
+        }
         // Log lines of admin commands always identify the connection. Those of other commands only
         // do at verbose levels.
         let _connection =
@@ -58,7 +63,8 @@ impl Core {
                 begin(self, &mut call)
             }
         };
-        let result = result.map(|outcome| self.defer_unconfirmed_change(outcome, &call));
+        let starts_job = matches!(result, Ok(StartOutcome::BackgroundJob(_)));
+        let author = (shares_users && starts_job).then(|| ChangeAuthor::of(&call));
         let is_truncated = call.reply.is_truncated();
         let flow = match result {
             Ok(StartOutcome::Replied) if is_truncated => {
@@ -67,7 +73,9 @@ impl Core {
                 self.handle_truncated_reply(session, is_muted);
                 DispatchFlow::Next
             }
-            Ok(outcome) => self.continue_node_command(session, (row, args), outcome, &out, now),
+            Ok(outcome) => {
+                self.continue_node_command(session, (row, args), (outcome, author), &out, now)
+            }
             Err(error) => session.reply_error(error_line(error)),
         };
         if out.capacity() <= SCRATCH_CAPACITY_MAX {
@@ -76,29 +84,12 @@ impl Core {
         flow
     }
 
-    /// Makes a proposal wait for the shared users if its login may have been revoked. Otherwise it
-    /// would commit when a partition ends.
-    fn defer_unconfirmed_change(&self, outcome: StartOutcome, call: &NodeCall<'_>) -> StartOutcome {
-        match outcome {
-            StartOutcome::BackgroundJob(task)
-                if task.needs_leader(&self.config, call.session.user.is_provisional)
-                    && self.may_have_revoked(call.session, call.now) =>
-            {
-                StartOutcome::BackgroundJob(JobTask::AfterCatchUp(
-                    task.into(),
-                    ChangeAuthor::of(call),
-                ))
-            }
-            outcome => outcome,
-        }
-    }
-
     /// Acts on the outcome of a handler. `reply` is what the handler has written.
     fn continue_node_command(
         &mut self,
         session: &mut Session,
         (row, args): (&'static CommandRow, Args<'_>),
-        outcome: StartOutcome,
+        (outcome, author): (StartOutcome, Option<Box<ChangeAuthor>>),
         reply: &[u8],
         now: TurnTime,
     ) -> DispatchFlow {
@@ -125,7 +116,7 @@ impl Core {
             StartOutcome::LockAllAndRestart => {
                 self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
             }
-            StartOutcome::BackgroundJob(task) => self.start_job(session, context, task),
+            StartOutcome::BackgroundJob(task) => self.start_job(session, context, task, author),
             StartOutcome::Snapshot(after) => self.begin_snapshot(session, context, after),
         }
     }

@@ -217,7 +217,7 @@ impl OngoingWork {
             }
             OffloadStage::Running(job) => {
                 let task = JobTask::Offload(Arc::clone(job));
-                self.jobs.push(BackgroundJob { fan_out: index, task });
+                self.jobs.push(BackgroundJob { fan_out: index, task, author: None });
             }
             OffloadStage::Sliced(_, event) => self.parked.add_command(*event, index),
         }

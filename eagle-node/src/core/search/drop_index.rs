@@ -195,6 +195,6 @@ impl Core {
     pub(crate) fn start_drop_job(&mut self, args: &[&[u8]], task: JobTask) {
         let kind = FanOutKind::BackgroundJob;
         let fan_out = self.ongoing.fan_outs.add_internal("ft.dropindex", args, kind);
-        self.ongoing.jobs.push(BackgroundJob { fan_out, task });
+        self.ongoing.jobs.push(BackgroundJob { fan_out, task, author: None });
     }
 }

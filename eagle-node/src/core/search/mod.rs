@@ -265,7 +265,7 @@ impl Core {
 
     /// Whether other nodes may have writes from after a revocation that this node does not know.
     fn may_search_later_writes(&self, session: &Session, now: TurnTime) -> bool {
-        self.may_have_revoked(session, now)
+        self.may_have_revoked(session, now.mono_us)
             && !self.has_user_lease(now)
             && !self.search_targets().1.is_empty()
     }
@@ -361,7 +361,7 @@ impl Core {
                 replies: responses,
             };
             let task = JobTask::QueryNodes(node_requests);
-            self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
+            self.ongoing.jobs.push(BackgroundJob { fan_out: index, task, author: None });
         }
         // A transaction that has locked all keys must not wait for them.
         let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunOnAnyKey };

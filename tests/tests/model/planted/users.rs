@@ -164,6 +164,17 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: COMMAND_TABLE,
     },
     SourceMutation {
+        name: "a proposal outlasts the users that have permitted it",
+        file: "eagle-node/src/cluster/driver/submit.rs",
+        original: "Some(users_version)",
+        mutated: "Some(users_version).filter(|_| false)",
+        found_by: DetectingTest {
+            file: "tests/tests/server/failover_group/revocation.rs",
+            target: "--test server",
+            name: "failover_group::revocation::a_proposal_is_checked_again_if_the_users_have_changed",
+        },
+    },
+    SourceMutation {
         name: "a revoked author changes the users",
         file: "eagle-node/src/core/author.rs",
         original: "is_permitted.then_some(())",

@@ -175,7 +175,7 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
     thread::scope(|scope| {
         let write = scope.spawn(|| group.call(primary, "SET later secret"));
         group.wait_for_reply(other, "GET later", "secret");
-        let lines = ["AUTH old", "GET later", "CONFIG SET cluster-announce-port 1", "SYNC"];
+        let lines = ["AUTH old", "GET later", "SYNC"];
         let replies = lines.map(|line| with_old_password.text(line));
         // It hides behind another user.
         let started = ["AUTH old", "CLIENT TRACKING ON BCAST", "AUTH probe any"]
@@ -184,7 +184,7 @@ fn a_replica_without_a_change_of_users_gets_no_later_write() {
         limit_files(None);
         assert_eq!(started, ["OK"; 3]);
         assert!(replies[0] == "OK" && replies[1] != "secret", "{replies:?}");
-        assert!(replies[2].contains("not caught up") && replies[3].starts_with("NOMASTERLINK"));
+        assert!(replies[2].starts_with("NOMASTERLINK"), "{replies:?}");
         assert_eq!(write.join().expect("a reply"), "OK");
     });
     assert_eq!(group.call(stale, "GET later"), "secret");

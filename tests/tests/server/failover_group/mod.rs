@@ -9,5 +9,6 @@ mod fixture;
 mod forming;
 mod full;
 mod power_loss;
+mod revocation;
 mod sharing;
 mod standalone;

@@ -94,13 +94,7 @@ fn a_node_that_has_not_caught_up_serves_operators_but_no_data_or_users() {
     assert!(operator.text("INFO replication").contains("role:"));
     assert_eq!(former.text("CONFIG GET cluster-secr* requirepass databases"), "databases 16");
     assert_eq!(operator.text("CONFIG SET loglevel notice"), "OK");
-    for command in [
-        "ACL SETUSER former on",
-        "ACL LIST",
-        "CONFIG SET requirepass own",
-        "CONFIG SET loglevel notice cluster-allow-reads-when-down yes",
-        "SYNC",
-    ] {
+    for command in ["ACL SETUSER former on", "ACL LIST", "SYNC"] {
         let reply = former.text(command);
         assert!(reply.starts_with("MASTERDOWN"), "{command}: {reply}");
     }
@@ -108,20 +102,6 @@ fn a_node_that_has_not_caught_up_serves_operators_but_no_data_or_users() {
     assert!(anonymous.is_closed_by_server() && former.is_closed_by_server());
     let has_users = || operator.text("ACL LIST").contains("user former off").then_some(());
     group.wait_for("the operator's connection to serve", has_users);
-}
-
-#[test]
-fn a_replica_without_a_majority_serves_reads_but_sets_no_secret() {
-    // The others may have deleted the client's user.
-    let group = TestGroup::formed(&LONG_TIMEOUT);
-    let (primary, _) = group.on_primary("SET key value");
-    let [replica, other] = [1, 2].map(|distance| (primary + distance) % 3);
-    group.wait_for_reply(replica, "GET key", "value");
-    [primary, other].into_iter().for_each(|node| group.signal(node, "STOP"));
-    group.wait_for_reply(replica, "CONFIG SET masterauth own", "has not caught up");
-    assert_eq!(group.call(replica, "GET key"), "value");
-    [primary, other].into_iter().for_each(|node| group.signal(node, "CONT"));
-    group.wait_for_reply(replica, "CONFIG SET masterauth own", "OK");
 }
 
 #[test]
@@ -148,10 +128,10 @@ fn a_replica_without_a_majority_proposes_no_failover() {
         client
     });
     let reply = sentinel.text("SENTINEL FAILOVER main");
-    assert!(reply.ends_with("has not caught up with it"), "{reply}");
+    assert!(reply.ends_with("has not caught up with the shared users"), "{reply}");
     for mut client in clients {
         let reply = show(&client.reply().expect("a reply"));
-        assert!(reply.ends_with("has not caught up with it"), "{reply}");
+        assert!(reply.ends_with("has not caught up with the shared users"), "{reply}");
     }
     (0..2).for_each(|node| group.signal(node, "CONT"));
     group.wait_for_reply(2, "CLUSTER FAILOVER", "OK");
@@ -340,5 +320,8 @@ fn an_importing_node_without_a_leader_refuses_flushes_searches_and_proposals() {
     await_reply("FLUSHALL", "CLUSTERDOWN");
     assert!(call(target, "FT.SEARCH i *").starts_with("CLUSTERDOWN"));
     // It is not proposed, so it cannot commit later.
-    assert!(call(target, "CLUSTER SETSLOT 0 STABLE").ends_with("has not caught up with it"));
+    assert!(
+        call(target, "CLUSTER SETSLOT 0 STABLE")
+            .ends_with("has not caught up with the shared users")
+    );
 }

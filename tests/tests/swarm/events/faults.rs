@@ -189,7 +189,11 @@ pub(crate) fn ask_with_locks(
     it.trace(format!("n{index}: in EXEC {shown} => {:.200?}", reply.as_ref().map(replies::show)));
     match reply {
         None if !it.round.may_disconnect() => Err(format!("no reply: in EXEC {shown}")),
-        reply => Ok(matches!(reply, Some(RespValue::Array(_)))),
+        // A transaction does not wait for confirmed users.
+        Some(RespValue::Array(items)) => {
+            Ok(!items.iter().any(|it| replies::show(it).contains("has not caught up")))
+        }
+        _ => Ok(false),
     }
 }
 

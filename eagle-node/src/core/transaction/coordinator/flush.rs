@@ -142,7 +142,7 @@ impl Core {
 
     /// Jobs are submitted at the end of the turn, when the flushed definitions are published.
     fn start_flush_job(&mut self, index: u32, state: Box<TransactionState>, task: JobTask) {
-        self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
+        self.ongoing.jobs.push(BackgroundJob { fan_out: index, task, author: None });
         self.ongoing.fan_outs.store_transaction(index, state);
     }
 }

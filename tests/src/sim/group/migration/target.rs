@@ -42,7 +42,7 @@ impl SimTarget {
     pub(super) fn run_jobs(&mut self, scope: &mut ThreadScope<'_>) {
         let now = Duration::from_millis(scope.group.ms);
         for (core, job) in std::mem::take(&mut scope.member().sim.process.migration_jobs) {
-            let BackgroundJob { fan_out, task } = job;
+            let BackgroundJob { fan_out, task, .. } = job;
             match task {
                 JobTask::ImportSlots { id: migration, attempt: number } => {
                     let id = self.takes.len() as u64;

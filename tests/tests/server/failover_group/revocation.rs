@@ -1,0 +1,128 @@
+//! What a client can change through a node that may have missed the revocation of its login.
+
+use eagle_node::table;
+use eagle_shard::spec::CommandFlags;
+
+use super::fixture::{Connection, LONG_TIMEOUT, TestGroup, show, words};
+
+/// The administrative commands that a node runs without confirmed users.
+const EXEMPT: &str = "acl|dryrun acl|getuser acl|list acl|log acl|users bgsave client|kill \
+    client|list client|no-evict client|unblock client|unpause cluster|count-failure-reports \
+    cluster|getslotmigrations cluster|replicas cluster|slaves commandlog|get commandlog|len \
+    config|get ft._list ft.config|get hotkeys|get lastsave latency|doctor latency|graph \
+    latency|histogram latency|history latency|latest module|list monitor pfselftest psync replconf \
+    role save shutdown slowlog|get slowlog|len sync";
+
+/// A request for each other administrative command of the table, and some with real arguments.
+fn changes() -> Vec<String> {
+    let specs = table::all_rows().filter(|row| row.subcommands.is_empty()).map(|row| row.spec);
+    let specs = specs.filter(|spec| spec.flags.contains(CommandFlags::ADMIN) && !spec.writes());
+    let requests = specs.filter(|spec| !EXEMPT.split(' ').any(|it| it == spec.name)).map(|spec| {
+        let mut args = Vec::from_iter(spec.name.split('|'));
+        while !spec.accepts_argc(args.len()) {
+            args.push("1");
+        }
+        args.join(" ")
+    });
+    let real = [
+        "CONFIG SET maxmemory-policy allkeys-random maxmemory 1",
+        "CONFIG SET loglevel notice cluster-announce-port 1",
+        "CONFIG SET requirepass own maxclients 999",
+        "CLUSTER FAILOVER TAKEOVER",
+        "SCRIPT FLUSH",
+        "PUBLISH news text",
+    ];
+    requests.chain(real.map(str::to_owned)).collect()
+}
+
+fn send(group: &TestGroup, node: usize, request: &str) -> Connection {
+    let mut client = group.connect(node);
+    client.send(&[words(request)]).expect("it reads");
+    client
+}
+
+fn assert_refused(group: &TestGroup, node: usize, requests: &[String]) {
+    let clients = Vec::from_iter(requests.iter().map(|request| send(group, node, request)));
+    let results = requests.iter().zip(clients);
+    let replies =
+        results.map(|(request, mut client)| (request, client.reply().map(|it| show(&it))));
+    let is_refusal = |reply: &String| reply.ends_with("has not caught up with the shared users");
+    let accepted =
+        Vec::from_iter(replies.filter(|(_, reply)| !reply.as_ref().is_some_and(is_refusal)));
+    assert!(accepted.is_empty(), "{accepted:?}");
+}
+
+#[test]
+fn a_node_without_confirmed_users_changes_nothing() {
+    // The others may have deleted the client's user.
+    let mut group = TestGroup::formed(&LONG_TIMEOUT);
+    let (primary, _) = group.on_primary("SET key value");
+    let [replica, other] = [1, 2].map(|distance| (primary + distance) % 3);
+    group.wait_for_reply(replica, "GET key", "value");
+    let signal = |group: &TestGroup, name| [primary, other].map(|node| group.signal(node, name));
+    signal(&group, "STOP");
+    // A transaction does not wait.
+    group.wait_for("unconfirmed users", || {
+        let requests = ["MULTI", "CONFIG SET timeout 0", "EXEC"].map(words);
+        let reply = group.connect(replica).pipeline(&requests)?;
+        show(&reply).contains("has not caught up").then_some(())
+    });
+    let mut requests = changes();
+    assert_refused(&group, replica, &requests);
+    assert_eq!(group.call(replica, "GET key"), "value");
+
+    // After a restart, an operator may have to remove a lost node.
+    group.stop(replica, "KILL");
+    group.start(replica);
+    group.wait_for_reply(replica, "PING", "PONG");
+    requests.retain(|it| !it.starts_with("cluster forget") && !it.starts_with("PUBLISH"));
+    assert_refused(&group, replica, &requests);
+    assert_eq!(group.call(replica, "CONFIG GET maxmemory"), "maxmemory 0");
+    signal(&group, "CONT");
+    group.wait_for_reply(replica, "CONFIG SET masterauth own", "OK");
+}
+
+#[test]
+fn a_proposal_is_checked_again_if_the_users_have_changed() {
+    // A node misses the change. It proposes `CLUSTER FORGET` without confirmed users.
+    for (change, is_permitted) in [("ACL DELUSER ops", false), ("ACL SETUSER ops ~more", true)] {
+        let mut group = TestGroup::formed(&LONG_TIMEOUT);
+        assert_eq!(group.call(2, "ACL SETUSER ops on >pw +@all"), "OK");
+        let primary = group.wait_for_replicas(2);
+        let [behind, other] = [1, 2].map(|distance| (primary + distance) % 3);
+        let id = group.call(other, "CLUSTER MYID");
+        group.stop(behind, "KILL");
+        group.call(primary, change);
+        [primary, other].into_iter().for_each(|node| group.signal(node, "STOP"));
+        group.start(behind);
+        group.wait_for_reply(behind, "PING", "PONG");
+        let mut client = group.connect(behind);
+        assert_eq!(client.text("AUTH ops pw"), "OK");
+        client.send(&[words(&format!("CLUSTER FORGET {id}"))]).expect("it reads");
+        group.wait_for_reply(behind, "CLIENT LIST", "cmd=cluster|forget");
+        [primary, other].into_iter().for_each(|node| group.signal(node, "CONT"));
+        let reply = client.reply().map(|reply| show(&reply));
+        // This proposal follows the first one.
+        group.wait_for_reply(behind, "ACL SETUSER later", "OK");
+        let is_forgotten = !group.status(behind).contains(&id[..8]);
+        // On a busy machine, a permitted proposal may time out.
+        let is_denied = reply.as_ref().is_none_or(|reply| reply.starts_with("NOPERM"));
+        assert!(is_permitted || !is_forgotten, "{reply:?}");
+        assert!(!is_permitted || !is_denied, "{reply:?}");
+        assert!(reply.as_deref() != Some("OK") || is_forgotten);
+    }
+}
+
+#[test]
+fn a_password_that_was_not_shared_is_not_set() {
+    // The users are still confirmed, so the main thread applies `maxclients` first.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    let mut client = group.connect(2);
+    // It keeps its login when the password changes.
+    assert_eq!(client.text("ACL SETUSER ops on nopass +@all"), "OK");
+    assert_eq!(client.text("AUTH ops any"), "OK");
+    assert_eq!(client.text("CONFIG SET requirepass first maxclients 998"), "OK");
+    (0..2).for_each(|node| group.signal(node, "STOP"));
+    assert_ne!(client.text("CONFIG SET requirepass second maxclients 999"), "OK");
+    assert_eq!(client.text("CONFIG GET requirepass"), "requirepass first");
+}
