@@ -492,15 +492,26 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_set_only_while_the_users_are_confirmed() {
-        // Other directives may be needed during an outage.
+    fn a_directive_is_set_only_while_the_users_are_confirmed() {
+        // The command waits for them, but not for ever.
         let mut fixture = node_with_shared_users();
         let client = fixture.connect(0);
-        fixture.cores[0].shared().cluster.confirm_users_until(fixture.now.mono_us + 1_000);
+        let confirm = |fixture: &TestNode| {
+            fixture.cores[0].shared().cluster.confirm_users_until(fixture.now.mono_us + 1_000);
+        };
+        confirm(&fixture);
         assert_replies(&mut fixture, client, &[("CONFIG SET masterauth first", "+OK")]);
         fixture.advance(1);
-        assert!(fixture.call(client, "CONFIG SET primaryauth second").contains("not caught up"));
-        assert_replies(&mut fixture, client, &[("CONFIG SET timeout 5", "+OK")]);
+        assert_eq!(fixture.call(client, "CONFIG SET primaryauth second"), "");
+        // The confirmation has expired when the command is tried again, but covers its arrival.
+        confirm(&fixture);
+        fixture.advance(100);
+        fixture.tick();
+        assert_eq!(fixture.read(client), "+OK\r\n");
+        assert_eq!(fixture.call(client, "CONFIG SET timeout 5"), "");
+        fixture.advance(9_000);
+        fixture.tick();
+        assert!(fixture.read(client).contains("not caught up"));
     }
 
     #[test]

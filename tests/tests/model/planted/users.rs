@@ -141,7 +141,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a primary sends its stream to a login that may be revoked",
         file: "eagle-node/src/command/replicas.rs",
-        original: "core.may_have_revoked(call.session, call.now)",
+        original: "core.may_have_revoked(call.session, call.now.mono_us)",
         mutated: "false",
         found_by: DetectingTest {
             file: "tests/tests/server/failover_group/admission.rs",
@@ -187,8 +187,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a transaction keeps the permissions that it has revoked itself",
         file: "eagle-node/src/core/users.rs",
-        original: "if author.is_in_transaction() {",
-        mutated: "if false {",
+        original: "author.is_in_transaction()",
+        mutated: "false",
         found_by: DetectingTest {
             name: "revocation::a_transaction_that_changes_its_own_user_goes_on_with_the_new_permissions",
             ..WAITING_COMMANDS
