@@ -115,6 +115,14 @@ pub(crate) fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     change_durably(path, Some(contents))
 }
 
+/// The same, but it overwrites the file if the disk has no space for a second one.
+pub(crate) fn replace_even_if_full(path: &Path, contents: &[u8]) -> io::Result<()> {
+    replace(path, contents).or_else(|error| match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => fs::write(path, contents),
+        _ => Err(error),
+    })
+}
+
 /// Removes a small file, if it exists.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     change_durably(path, None)

@@ -96,9 +96,9 @@ impl BackupService {
     /// Checks the directives of the backup. This does not access the store.
     pub(crate) fn check_settings(config: &Config) -> Result<(), StartError> {
         let (sources, settings) = (Self::restore_sources(config)?, &config.backup);
-        let (directive, needed) = if settings.restores_if_empty && sources.is_empty() {
+        let (directive, needed) = if settings.restores_if_empty() && sources.is_empty() {
             ("restore-if-empty", "backup-url or restore-url")
-        } else if !settings.restores_if_empty && !settings.restore_url.is_empty() {
+        } else if !settings.restores_if_empty() && !settings.restore_url.is_empty() {
             ("restore-url", "'restore-if-empty yes'")
         } else if settings.restore_url.is_empty() && !settings.restore_until.is_empty() {
             ("restore-until", "restore-url")

@@ -18,7 +18,7 @@ use std::{
     fs::{self, DirBuilder, File},
     io::{self, Seek},
     os::{fd::AsRawFd, unix::fs::DirBuilderExt},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
@@ -96,7 +96,7 @@ struct SpoolIndex {
 
 impl BackupSpool {
     pub(super) fn new(config: &Config, url: String) -> Self {
-        let dir = Path::new(&config.dir).join(format!("backup-spool{}", own_file_suffix(config)));
+        let dir = config.data_dir().join(format!("backup-spool{}", own_file_suffix(config)));
         Self { dir, url, index: Mutex::default() }
     }
 

@@ -10,12 +10,12 @@
 //! not asked the store, restarts to come here again (`cluster::formation`).
 //!
 //! Only a successful listing shows that the store is empty. After any other, the node waits.
+//!
+//! With `auto`, a node that would begin an empty deployment beside a backup refuses to start.
 
 use std::{
     cell::Cell,
-    fs,
-    path::Path,
-    thread,
+    fs, thread,
     time::{Duration, Instant},
 };
 
@@ -32,12 +32,12 @@ use super::{
 use crate::{
     cluster::driver::seed_survey::{SeedState, SeedSurvey},
     config::Config,
-    datadir::{contents, pools::on_file},
+    datadir::pools::{self, on_file},
     file_ops,
     import::{
         error::ImportError,
         files::has_import_marker,
-        source::{PoolUse, RESTORED_DIR, has_loadable_files, restored_aof},
+        source::{RESTORED_DIR, has_loadable_files, restored_aof},
     },
     os::start_error::StartError,
 };
@@ -49,7 +49,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Returns when the node may start, and whether it has asked the store. The files of a node that
 /// `is_founder` are known to have no data.
 pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool, StartError> {
-    let (dir, cluster) = (Path::new(&config.dir), &config.cluster);
+    let (dir, cluster) = (config.data_dir(), &config.cluster);
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX) {
             // It only takes space.
@@ -57,18 +57,23 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
         }
     }
     let unreadable = |error: ImportError| StartError::Import(error.to_string());
-    let has_data = contents::inspect(config)?.pools != PoolUse::None
+    let has_data = !pools::find(config)?.is_empty()
         || has_import_marker(dir).map_err(unreadable)?
         || has_loadable_files(config).map_err(unreadable)?
         || cluster.has_control_plane() && on_file(&dir.join(&cluster.file), file_ops::exists)?;
     if has_data && !is_founder || cluster.is_witness || !config.replica.primary.is_empty() {
         return Ok(false);
     }
+    let has_seeds = cluster.has_control_plane() && !cluster.seed_nodes.is_empty();
+    if !config.backup.restores_if_empty() {
+        // Without seeds, the node of a cluster has no slots until an operator gives it some.
+        let may_serve = config.import.snapshot.is_empty() && (has_seeds || !cluster.is_enabled);
+        return if may_serve { check_store_is_empty(config, has_seeds) } else { Ok(false) };
+    }
     if restored_aof(config).map_err(unreadable)?.is_some() {
         // An operator has restored a time at which there were no keys.
         return Ok(true);
     }
-    let has_seeds = cluster.has_control_plane() && !cluster.seed_nodes.is_empty();
     let survey = has_seeds.then(|| SeedSurvey::start(config)).transpose()?;
     let (sources, mut delay) = (BackupService::restore_sources(config)?, RETRY_DELAY_MIN);
     loop {
@@ -91,10 +96,34 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
     }
 }
 
+/// Fails if the store may have a backup, unless a seed has the data.
+fn check_store_is_empty(config: &Config, has_seeds: bool) -> Result<bool, StartError> {
+    let url = &BackupService::restore_sources(config)?[0].0;
+    // The first start creates it. A broken link is a store that cannot be listed.
+    let is_absent = |path| matches!(file_ops::optional(fs::symlink_metadata(path)), Ok(None));
+    if matches!(url, StoreUrl::Folder(path) if is_absent(path)) {
+        return Ok(true);
+    }
+    let found = match BackupStore::open(url).and_then(|store| BackupCatalog::load(&store, None)) {
+        Ok(catalog) if catalog.timelines.is_empty() => return Ok(true),
+        Ok(_) => format!("{url} has a backup"),
+        Err(error) => format!("{url} may have a backup ({error})"),
+    };
+    let survey = has_seeds.then(|| SeedSurvey::start(config)).transpose()?;
+    let is_running = |seed: &SeedState| matches!(seed, SeedState::InCluster(_));
+    if survey.is_some_and(|it| await_seeds(&it).is_none_or(|seeds| seeds.iter().any(is_running))) {
+        return Ok(false);
+    }
+    let advice = "Set it to 'yes' to restore that, or to 'no' to start empty";
+    Err(StartError::Backup(
+        "restore-if-empty",
+        format!("This node has no data, but {found}. {advice}"),
+    ))
+}
+
 /// Deletes an automatic restore after its import. A later start must not load that old data.
 pub(crate) fn remove_imported_files(config: &Config) {
-    let [aof, removed] =
-        [RESTORED_DIR, STAGING_PREFIX].map(|name| Path::new(&config.dir).join(name));
+    let [aof, removed] = [RESTORED_DIR, STAGING_PREFIX].map(|name| config.data_dir().join(name));
     let remove = || {
         if file_ops::exists(&aof.join(AUTOMATIC_MARKER))? {
             fs::rename(&aof, &removed)?;
@@ -157,7 +186,7 @@ fn restore_share(
             if let Some(warning) = changed_time_warning(&catalog, own, *target) {
                 tracing::warn!("{warning}");
             }
-            let dir = Path::new(&config.dir);
+            let dir = config.data_dir();
             let summary = restore(reader, &catalog, own, dir, Some(AUTOMATIC_MARKER))?;
             eagle_pmem::reached!("backup_restored");
             summary.skipped.iter().for_each(|error| tracing::warn!("{error}"));

@@ -390,14 +390,6 @@ impl CommandPipeline {
         self.wait_for_reply_to(self.sent)
     }
 
-    /// Sends nothing more, and waits until the server has closed the connection, even after an
-    /// error reply.
-    pub(crate) fn close(&mut self) {
-        // If this fails, the connection has ended already.
-        let _ = self.stream.shutdown(std::net::Shutdown::Write);
-        drop(self.replies.changed.wait_while(self.replies.lock(), |state| !state.is_closed));
-    }
-
     /// Waits until the request with this number has been applied.
     fn wait_for_reply_to(&self, number: u64) -> Result<(), PipelineError> {
         let mut state = self.replies.lock();

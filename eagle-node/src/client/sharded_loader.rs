@@ -144,11 +144,6 @@ impl ShardedLoader {
         self.pipelines().try_for_each(CommandPipeline::wait_for_replies)
     }
 
-    /// Waits until nothing that was sent can take effect any more.
-    pub(crate) fn close(&mut self) {
-        self.pipelines().for_each(CommandPipeline::close);
-    }
-
     /// Creates a batcher for one thread. There may be several.
     pub(crate) fn batcher(&self) -> CoreBatcher<'_> {
         CoreBatcher {

@@ -209,7 +209,7 @@ impl ConfigBuilder {
             });
         }
         // Redis enters `dir` as soon as it reads that line.
-        let in_dir = Path::new(&self.config.dir).join(path).to_string_lossy().into_owned();
+        let in_dir = self.config.working_dir().join(path).to_string_lossy().into_owned();
         let paths = find_included(path, &in_dir).map_err(|error| ConfigError {
             source: Some(source.clone()),
             reason: format!("'{path}' cannot be included: {error}"),

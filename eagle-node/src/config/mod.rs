@@ -87,8 +87,8 @@ pub struct Config {
     pub unixsocket: String,
     /// Permissions of the Unix socket, 0 to leave them as created.
     pub unixsocketperm: u32,
-    /// Working directory.
-    pub dir: String,
+    /// `dir`, which `CONFIG SET` can change. See [`Config::data_dir`].
+    pub working_dir: String,
     /// Number of cores (threads), each of which owns one shard of the keys. 0 means as many
     /// as suit the CPUs, the memory and the disk.
     pub shards: u16,
@@ -354,9 +354,15 @@ impl Config {
         }
     }
 
-    /// The directory of the files that describe the pools. `CONFIG SET dir` moves neither.
-    pub(crate) fn data_dir(&self) -> &Path {
-        Path::new(self.launch.data_dir.as_ref().unwrap_or(&self.dir))
+    /// The directory of the node's own files. With pools, it is fixed at the start.
+    #[must_use]
+    pub fn data_dir(&self) -> &Path {
+        Path::new(self.launch.data_dir.as_ref().unwrap_or(&self.working_dir))
+    }
+
+    /// The directory of snapshots, and of the relative paths that a client gives.
+    pub(crate) fn working_dir(&self) -> &Path {
+        Path::new(&self.working_dir)
     }
 
     /// Whether expired keys are retained, because another server decides when they expire.
@@ -590,7 +596,7 @@ fn blank_config() -> Config {
         admin_bind: Vec::new(),
         unixsocket: String::new(),
         unixsocketperm: 0,
-        dir: String::new(),
+        working_dir: String::new(),
         shards: 0,
         pin_cores: 0,
         server_cpulist: String::new(),

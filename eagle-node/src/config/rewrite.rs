@@ -385,7 +385,7 @@ mod tests {
     #[test]
     fn the_rewritten_dir_is_that_of_the_pools() {
         // Only a server without pools finds its data in the new directory.
-        let mut config = Config { dir: "/new".to_owned(), ..Config::default() };
+        let mut config = Config { working_dir: "/new".to_owned(), ..Config::default() };
         assert_eq!(rewritten_text("dir /old\n", &config), "dir \"/new\"\n");
         config.launch.data_dir = Some("/old".to_owned());
         assert_eq!(rewritten_text("dir /old\n", &config), "dir \"/old\"\n");

@@ -75,8 +75,8 @@ pub struct BackupSettings {
     pub snapshot_interval_s: u64,
     /// How far back a restore must be possible, 0 to delete nothing.
     pub retention_s: u64,
-    /// Whether a deployment without data restores itself.
-    pub restores_if_empty: bool,
+    /// `restore-if-empty`: 0 for `auto`, 1 for `yes`, 2 for `no`.
+    pub restore_if_empty: u8,
     /// Whether this start has asked the store for that. It is no directive.
     pub has_asked_store: bool,
     /// The backup that it restores if `url` has none.
@@ -86,6 +86,16 @@ pub struct BackupSettings {
 }
 
 impl BackupSettings {
+    /// Whether a deployment without data restores itself.
+    pub(crate) fn restores_if_empty(&self) -> bool {
+        self.restore_if_empty == 1
+    }
+
+    /// Whether a start without data looks for a backup.
+    pub(crate) fn may_ask_store(&self) -> bool {
+        self.restores_if_empty() || self.restore_if_empty == 0 && !self.url.is_empty()
+    }
+
     /// A warning about a retention that was probably meant in days.
     pub(crate) fn retention_warning(&self) -> Option<String> {
         let seconds = self.retention_s;
@@ -106,6 +116,8 @@ pub struct LaunchSettings {
     pub socket_group: String,
     /// The absolute `dir` of the start, once a server with pools has entered it.
     pub data_dir: Option<String>,
+    /// The server has restarted itself, so no operator expects other data. It is no directive.
+    pub is_restart: bool,
 }
 
 /// The data to import into an empty directory.

@@ -6,16 +6,12 @@
 //! Nothing here looks at whether a checkpoint is ahead of its pool's contents, because that is also
 //! the evidence that a disk has lost writes.
 
-use std::{
-    fs::{self, File},
-    io,
-    path::Path,
-};
+use std::{fs::File, io, path::Path};
 
 use eagle_pmem::{MappedCheckpoint, PoolError};
 
 use super::pools::checkpoint_path;
-use crate::file_ops;
+use crate::{file_ops, last_run::FileStamp};
 
 /// Whether there is a checkpoint at this path, valid or not.
 pub(crate) fn exists(path: &Path) -> io::Result<bool> {
@@ -43,10 +39,10 @@ pub(super) fn reset(path: &Path, accept_damage: bool) -> Result<(), PoolError> {
 /// Archives of releases up to 0.3 have no placeholder. Call this before the pool is changed.
 pub(super) fn remove_if_left_over(pool: &Path) -> io::Result<()> {
     let path = checkpoint_path(pool);
-    let Some(checkpoint) = file_ops::metadata(&path)? else { return Ok(()) };
-    let (written, pool) = (checkpoint.modified()?, fs::metadata(pool)?);
-    let is_original = checkpoint.len() > 0 && checkpoint.created().is_ok_and(|it| it <= written);
-    if is_original && pool.created().is_ok_and(|it| it > written) && pool.modified()? < written {
+    let Some((checkpoint, pool)) = FileStamp::read(&path)?.zip(FileStamp::read(pool)?) else {
+        return Ok(());
+    };
+    if pool.is_restored_since(checkpoint) && exists(&path)? {
         tracing::warn!(
             "{} is left over from before its pool was restored. It is removed, and this start \
              reads the whole pool",

@@ -2,35 +2,35 @@
 //! log files), import a file, or refuse. The start and `eagle-node check` both call [`inspect`],
 //! which changes nothing, so they agree.
 //!
-//! Invariant: each file with data that is not loaded yields an error or a warning.
+//! Invariants:
+//! - A start that may serve other data than the operator has meant fails, and says what to do.
+//! - Each other file with data that is not loaded yields a warning.
 
 use std::{
-    error::Error,
     fs, io,
     path::{Path, PathBuf},
 };
 
-use eagle_pmem::{MappedCheckpoint, PoolFile, stage};
-use eagle_shard::{
-    checkpoint_database_count,
-    shard::{Shard, ShardConfig},
-};
+use eagle_pmem::{PoolFile, Superblock};
 
 use super::{
+    found_folder::FoundFolder,
     functions, index_definitions,
     pools::{self, on_file, pool_error, pool_file_name},
+    run_record::{self, RunRecord},
     snapshot::{dated_snapshots, preserve},
-    transactions::{self, UnresolvedTransactions, read_only_config},
 };
 use crate::{
+    cluster::driver::has_in_sync_peer,
     config::{Config, PoolMode},
     file_ops,
     import::{
+        error::ImportError,
         files::{ImportPlan, TARGET_FILE},
         known_files::{FileFingerprint, KnownFiles},
-        placed_snapshot::is_newer_than_note,
-        source::{PoolUse, may_share_dir, own_file_suffix, restored_aof, snapshot_paths},
+        source::{PoolUse, loadable_aof, own_file_suffix, restored_aof, snapshot_paths},
     },
+    last_run::{PoolOrigin, RunEnd, SnapshotOrigin},
     os::start_error::StartError,
     release::{self, FeatureVersion},
     shared::{
@@ -38,9 +38,6 @@ use crate::{
         replication::data_set::{self, DataSetRecord, DataSetState},
     },
 };
-
-/// Identifies the pools of the last start or clean shutdown.
-pub(crate) const POOLS_FILE: &str = "eagle.pools";
 
 /// What a start loads, besides the pools.
 #[derive(Debug)]
@@ -55,46 +52,46 @@ pub(crate) struct StartupPlan {
     pub(crate) warnings: Vec<String>,
 }
 
+/// The same as [`inspect`], for directories that this process has not locked.
+pub(crate) fn preview(config: &Config) -> Result<StartupPlan, StartError> {
+    inspect(config, &FoundFolder::read(config, &pools::find(config)?)?)
+}
+
 /// Examines the directories of a configuration, which has the node's role at startup.
 ///
 /// # Errors
 /// A server must not start there.
-pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
-    let (dir, has_persistence) = (Path::new(&config.dir), config.pool != PoolMode::None);
-    let feature_file = dir.join(release::state::FILE_NAME);
-    let stored_version = on_file(&feature_file, release::state::read_file)?;
-    let (pools, mut warnings) = (pools::find(config)?, Vec::new());
-    let files = if has_persistence { open_complete_set(&pools)? } else { Vec::new() };
-    if has_persistence {
-        if let Some(problem) = find_bad_copy(&files) {
-            if !config.accept_damage {
-                return Err(StartError::Pools(format!(
-                    "{problem}: restore all pools from one backup, or use them as they are with \
-                     'accept-damage yes'."
-                )));
-            }
-            warnings.push(problem);
+pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPlan, StartError> {
+    let (dir, has_persistence) = (config.data_dir(), config.pool != PoolMode::None);
+    let stored_version = on_file(&dir.join(release::state::FILE_NAME), release::state::read_file)?;
+    if !has_persistence && found.last_run.pools != PoolOrigin::New {
+        return Err(StartError::Pools(format!(
+            "'{}' belongs to a server with pools, whose data 'pool none' would not load: choose \
+             another 'dir', or run SHUTDOWN SAVE on that server and {MOVE_POOLS}.",
+            dir.display()
+        )));
+    }
+    let (files, mut warnings) = (open_complete_set(&pools::find(config)?)?, Vec::new());
+    if let Some(problem) = find_bad_copy(&files) {
+        if !config.accept_damage {
+            return Err(StartError::Pools(format!(
+                "{problem}: restore all pools from one backup, or use them as they are with \
+                 'accept-damage yes'."
+            )));
         }
+        warnings.push(problem);
+    }
+    if has_persistence {
         functions::read(dir)?;
         index_definitions::read(dir)?;
-    } else if let Some((_, path)) = pools.first() {
-        warnings.push(format!(
-            "This directory has pools ({}, ...). With 'pool none' the server does not use them",
-            path.display()
-        ));
     }
-    if has_persistence && pools.is_empty() && on_file(&dir.join(POOLS_FILE), file_ops::exists)? {
-        warnings.push(format!(
-            "The data of the last start, which '{}' records, is not loaded, because its pools are \
-             missing: check 'pool-dirs' and their mounts",
-            dir.join(POOLS_FILE).display()
-        ));
-    }
-    let has_data = has_persistence && !pools.is_empty();
-    let mut import = ImportPlan::find(config, has_data, has_persistence)
-        .map_err(|error| StartError::Import(error.to_string()))?;
+    let (has_data, placed) = (!files.is_empty(), placed_files(config, found));
+    let import = choose_import(config, found, &placed)?;
     let imports_file = import.as_ref().is_some_and(|plan| !plan.is_sync());
-    if imports_file && are_replaced(&files, &dir.join(TARGET_FILE))? {
+    if let Some(first) = found.first_pool.filter(|_| imports_file)
+        && on_file(&dir.join(TARGET_FILE), RunRecord::read)?
+            .is_some_and(|it| it.contradicts(&first))
+    {
         return Err(StartError::Pools(format!(
             "The pools in '{}' are not those of its unfinished import: remove 'eagle.importing' to \
              use them.",
@@ -102,76 +99,104 @@ pub(crate) fn inspect(config: &Config) -> Result<StartupPlan, StartError> {
         )));
     }
     let is_emptied = import.as_ref().is_some_and(|plan| plan.path().is_none());
-    let mut pools = if !has_data || imports_file || is_emptied {
-        PoolUse::None
-    } else if config.accept_damage || are_replaced(&files, &dir.join(POOLS_FILE))? {
-        PoolUse::Restored
-    } else {
-        PoolUse::Current
+    let pools = match found.last_run.pools {
+        _ if !has_data || imports_file || is_emptied => PoolUse::None,
+        _ if config.accept_damage || placed.contains(&snapshot_paths(config)[1]) => {
+            PoolUse::Restored
+        }
+        PoolOrigin::Replaced => PoolUse::Restored,
+        _ => PoolUse::Current,
     };
-    if pools == PoolUse::Current
-        && import.is_none()
-        && let Some(plan) = ImportPlan::for_placed_snapshot(config)
-        // After an error the pools may have data, and the file gets its warning.
-        && matches!(has_run_since_note(dir, &files), Ok(false))
-        && matches!(holds_no_data(dir, &files), Ok(true))
-    {
-        (import, pools) = (Some(plan), PoolUse::None);
-    }
     warnings.extend(ImportPlan::warnings(import.as_ref(), config, pools));
     // Without pools, the data of an earlier run is in its snapshot.
     let is_existing = has_data || !has_persistence && imports_file;
     let feature_version = stored_version.or(is_existing.then_some(FeatureVersion::FIRST));
-    let marker = dir.join(index_definitions::FLUSH_MARKER);
-    let recovers_flush = has_data && import.is_none() && on_file(&marker, file_ops::exists)?;
+    let run_id = found.facts.as_ref().map(|facts| facts.id);
+    let recovers_flush =
+        has_data && import.is_none() && index_definitions::has_unfinished_flush(dir, run_id)?;
     Ok(StartupPlan { import, pools, recovers_flush, feature_version, warnings })
 }
 
-/// Whether an earlier release has used the pools since the noted stop. The snapshot may then have
-/// been there before its `FLUSHALL`.
-fn has_run_since_note(dir: &Path, files: &[PoolFile]) -> io::Result<bool> {
-    for path in files.iter().map(PoolFile::path) {
-        if is_newer_than_note(dir, &pools::checkpoint_path(path))? {
-            return Ok(true);
-        }
-    }
-    // The times of the pools cannot tell, because this start has opened them for writing.
-    is_newer_than_note(dir, &dir.join(POOLS_FILE))
+/// The files that the operator has named or put into the directory since the last start, in the
+/// order of their precedence.
+fn placed_files(config: &Config, found: &FoundFolder) -> Vec<PathBuf> {
+    let name = &config.import.snapshot;
+    let named = config.data_dir().join(name);
+    // The directive may stay in a configuration. Earlier releases have not recorded it.
+    let is_named = !name.is_empty()
+        && found.facts.as_ref().is_some_and(|it| it.load_snapshot != *name || found.is_new(&named));
+    let aof = loadable_aof(config).filter(|(files, _)| files.iter().any(|file| found.is_new(file)));
+    let [_, snapshot] = snapshot_paths(config);
+    let snapshot = (found.last_run.snapshot != SnapshotOrigin::Known).then_some(snapshot);
+    let mut files = Vec::from_iter(is_named.then_some(named));
+    files.extend(aof.map(|(_, path)| path).into_iter().chain(snapshot));
+    files.dedup();
+    files
 }
 
-/// Whether a cleanly stopped node has no key, function or index. No record could tell, because an
-/// earlier release may have run since. This reads the checkpoints, up to the first that has a key.
-fn holds_no_data(dir: &Path, files: &[PoolFile]) -> Result<bool, Box<dyn Error>> {
-    if functions::read(dir)?.is_some_and(|libraries| libraries.iter().next().is_some())
-        || index_definitions::read(dir)?.is_some_and(|catalog| !catalog.commands().is_empty())
-        || file_ops::exists(&dir.join(index_definitions::FLUSH_MARKER))?
-    {
-        return Ok(false);
+/// The step that ends the use of pools.
+const MOVE_POOLS: &str = "move the files 'shard-*' and 'eagle.pools' away";
+
+/// Chooses what to import, unless it is unclear which data the operator means.
+fn choose_import(
+    config: &Config,
+    found: &FoundFolder,
+    placed: &[PathBuf],
+) -> Result<Option<ImportPlan>, StartError> {
+    let (last_run, facts, dir) = (found.last_run, found.facts.as_ref(), config.data_dir());
+    let failed = |error: ImportError| StartError::Import(error.to_string());
+    let import =
+        |path: &Path| ImportPlan::for_placed_file(dir.join(path)).map(Some).map_err(failed);
+    let plan = ImportPlan::find(config, found.first_pool.is_some(), config.pool != PoolMode::None);
+    let is_retry = matches!(&plan, Ok(Some(plan)) if plan.is_retry());
+    if is_retry || last_run.pools == PoolOrigin::New || !config.replica.primary.is_empty() {
+        return plan.map_err(failed);
     }
-    let paths: Vec<PathBuf> = files.iter().map(|file| file.path().to_owned()).collect();
-    let mut unresolved = UnresolvedTransactions::scan(&paths)?;
-    for (number, path) in (0..).zip(&paths) {
-        let pool = PoolFile::open_read_only(path)?;
-        let checkpoint =
-            MappedCheckpoint::open(&pools::checkpoint_path(path), pool.superblock().pool_id)?;
-        let databases = checkpoint.as_ref().and_then(checkpoint_database_count);
-        let (Some(databases), 0) = (databases, stage::staged_bytes(&pool)?) else {
-            return Ok(false);
+    if last_run.pools == PoolOrigin::Missing {
+        return match (placed, facts.and_then(|facts| facts.rescue.as_ref())) {
+            ([path], _) | ([], Some(path)) => import(path),
+            ([], None)
+                if !config.cluster.has_control_plane()
+                    || !has_in_sync_peer(&dir.join(&config.cluster.file)) =>
+            {
+                Err(StartError::Pools(format!(
+                    "The pools of the last start are missing: check 'pool-dirs' and their mounts. \
+                     To start without their data, remove '{}'.",
+                    dir.join(run_record::FILE_NAME).display()
+                )))
+            }
+            _ => plan.map_err(failed),
         };
-        let config = ShardConfig { databases, ..read_only_config(&pool) };
-        let mut shard = Shard::with_pool(&config, pool, checkpoint.as_ref(), false)?;
-        unresolved.resolve(number, &mut shard);
-        transactions::load(&mut shard)?;
-        if shard.usage().keys > 0 {
-            return Ok(false);
-        }
     }
-    Ok(true)
+    let is_snapshot = placed == &snapshot_paths(config)[1..];
+    let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);
+    let may_fill_pools = is_empty
+        && last_run.end == RunEnd::Stopped
+        && last_run.pools != PoolOrigin::Replaced
+        && !config.cluster.has_control_plane();
+    // Redis would load its AOF, for which the pools stand.
+    let ignores_snapshot = config.appendonly == Some(true) && config.import.snapshot.is_empty();
+    match placed.first() {
+        Some(path)
+            if is_snapshot && last_run.snapshot == SnapshotOrigin::Placed && may_fill_pools =>
+        {
+            import(path)
+        }
+        Some(path) if !(config.launch.is_restart || is_snapshot && ignores_snapshot) => {
+            Err(StartError::Pools(format!(
+                "'{0}' was put here or named since the last start, but the pools have data of their \
+                 own. To keep that, move the file away, and remove any 'load-snapshot'. To load the \
+                 file instead, {MOVE_POOLS}, and start with '--load-snapshot {0}'.",
+                path.display()
+            )))
+        }
+        _ => plan.map_err(failed),
+    }
 }
 
 /// The file that names the node's data set.
 pub(crate) fn data_set_path(config: &Config) -> PathBuf {
-    Path::new(&config.dir).join(data_set::FILE_NAME.to_owned() + &own_file_suffix(config))
+    config.data_dir().join(data_set::FILE_NAME.to_owned() + &own_file_suffix(config))
 }
 
 /// The data set of what a start loads. Call this before pools are created.
@@ -180,9 +205,6 @@ pub(crate) fn open_data_set(
     plan: &StartupPlan,
 ) -> Result<DataSetState, StartError> {
     let (path, imported) = (data_set_path(config), plan.import.as_ref().and_then(ImportPlan::path));
-    // To a continuous backup, an import into emptied pools is like any other writes.
-    let is_continued = plan.import.as_ref().is_some_and(ImportPlan::is_optional);
-    let imported = imported.filter(|_| !is_continued);
     let is_stored = config.pool != PoolMode::None || !config.backup.url.is_empty();
     let read = |path: &Path| match on_file(path, DataSetRecord::read) {
         // This server keeps no such file. It may be that of another user.
@@ -200,7 +222,7 @@ pub(crate) fn open_data_set(
                 && modified(&path)? > modified(file)?;
             read_beside(file)?.filter(|_| !is_outdated)
         }
-        None if plan.pools == PoolUse::None && !is_continued => None,
+        None if plan.pools == PoolUse::None => None,
         _ if own.is_some() => own.clone(),
         // In 0.1.0 the file has no suffix, and the node of a cluster has none at all.
         _ => read_beside(&path)?
@@ -233,36 +255,31 @@ pub(crate) fn record_final_snapshot(shared: &SharedState) {
     }
 }
 
-/// Records which pools are in use, by their hash seed and set version, which resharding keeps.
-pub(crate) fn record_pools(record: &Path, pool: &PoolFile) {
-    write_record(record, pool.superblock().hash_seed, pool.superblock().set_version);
-}
-
-/// Protects what is left of other data before a start changes the directory. `new_seed` is the
-/// hash seed of the pools that it is about to create, if any.
+/// Protects what is left of other data before a start changes the directory. Without a
+/// `first_pool`, it is about to create pools with `new_seed`.
 pub(crate) fn protect_unloaded(
     config: &Config,
     plan: &StartupPlan,
-    new_seed: Option<u64>,
+    first_pool: Option<Superblock>,
+    new_seed: u64,
 ) -> io::Result<()> {
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     if config.pool != PoolMode::None && plan.pools != PoolUse::Current {
-        match (plan.import.as_ref().filter(|import| !import.is_sync()), new_seed) {
+        match plan.import.as_ref().filter(|import| !import.is_sync()) {
             // This precedes the import's marker, so that a retry never empties other pools.
-            (Some(_), Some(seed)) => write_record(&dir.join(TARGET_FILE), seed, 0),
-            (Some(_), None) => {}
-            (None, _) => file_ops::unlink(&dir.join(TARGET_FILE))?,
+            Some(_) => {
+                let pools = first_pool.map_or((new_seed, 0), |it| (it.hash_seed, it.set_version));
+                RunRecord { pools: Some(pools), facts: None }.write(&dir.join(TARGET_FILE));
+            }
+            None => file_ops::unlink(&dir.join(TARGET_FILE))?,
         }
         // The snapshots of earlier pools may be all that is left of their data.
         KnownFiles::read(config).replace(&[])?;
     }
-    let record = dir.join(POOLS_FILE);
-    if config.pool == PoolMode::None && !may_share_dir(config) && file_ops::exists(&record)? {
-        // The unused pools will lack the data of this run's snapshots, as restored ones do.
-        write_record(&record, 0, 0);
-    }
     let files = match plan.import {
-        Some(_) if new_seed.is_some() => definition_files(dir).to_vec(),
+        Some(_) if config.pool != PoolMode::None && first_pool.is_none() => {
+            definition_files(dir).to_vec()
+        }
         None if plan.pools == PoolUse::None && config.replica.primary.is_empty() => {
             dated_snapshots(config)?
         }
@@ -285,26 +302,6 @@ pub(crate) fn remove_old_definitions(dir: &Path) -> io::Result<()> {
 
 fn definition_files(dir: &Path) -> [PathBuf; 2] {
     [functions::FILE_NAME, index_definitions::FILE_NAME].map(|name| dir.join(name))
-}
-
-/// A full disk must not stop a start.
-fn write_record(record: &Path, hash_seed: u64, set_version: u64) {
-    let text = format!("{hash_seed} {set_version}\n");
-    if fs::read_to_string(record).ok().as_ref() != Some(&text)
-        && let Err(error) = file_ops::retry(|| file_ops::replace(record, text.as_bytes()))
-    {
-        tracing::warn!("'{}' cannot be written: {error}", record.display());
-    }
-}
-
-/// Whether these pools are other or older ones than a record has.
-fn are_replaced(files: &[PoolFile], record: &Path) -> Result<bool, StartError> {
-    let Some(file) = files.first() else { return Ok(false) };
-    let text = on_file(record, file_ops::read_text)?.unwrap_or_default();
-    let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
-    let [hash_seed, set_version] = numbers[..] else { return Ok(false) };
-    // A power loss may undo the last step.
-    Ok(file.superblock().hash_seed != hash_seed || file.superblock().set_version + 1 < set_version)
 }
 
 /// Describes a state of the pools that only a faulty copy can cause, and no crash.

@@ -40,8 +40,9 @@ use crate::{
 
 /// The file's name.
 pub(super) const FILE_NAME: &str = "eagle.search";
-/// Exists while a flush may have removed the keys, but not yet the definitions. For a flush within
-/// an `EXEC` or a script, it has the transaction's ID in a line of JSON, and the new definitions.
+/// Exists while a flush may have removed the keys, but not yet the definitions. It has the ID of
+/// its run. For a flush within an `EXEC` or a script, it has that of the transaction instead, in a
+/// line of JSON, and the new definitions.
 pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
@@ -249,13 +250,20 @@ fn query_nodes(
 /// Writes the marker of a flush that is about to commit. A full disk must not prevent the flush:
 /// without the marker, a crash at worst leaves the old definitions.
 pub(crate) fn mark_flush(shared: &SharedState, enclosing: Option<TransactionId>) {
-    let mut bytes = Vec::new();
+    let mut bytes = shared.recorded_run.to_string().into_bytes();
     if let Some(TransactionId { epoch, coordinator, number }) = enclosing {
         bytes = format!("[{epoch},{coordinator},{number}]\n").into_bytes();
         bytes.extend(shared.index_definitions.load().dump());
     }
     // The error is logged.
     drop(store(shared, &|path| file_ops::replace(&path.with_file_name(FLUSH_MARKER), &bytes)));
+}
+
+/// Whether a crash has interrupted a flush of this run. The marker of another run is void.
+pub(super) fn has_unfinished_flush(dir: &Path, run_id: Option<u64>) -> Result<bool, StartError> {
+    let marker = on_file(&dir.join(FLUSH_MARKER), file_ops::read)?.unwrap_or_default();
+    Ok(parse_marker(&marker).is_some()
+        || run_id.is_some_and(|id| marker == id.to_string().as_bytes()))
 }
 
 /// The transaction of a marker, and the commands of its definitions.

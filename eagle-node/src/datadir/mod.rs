@@ -7,13 +7,14 @@
 pub(crate) mod backlog_file;
 pub(crate) mod checkpoint_file;
 pub(crate) mod contents;
+pub(crate) mod found_folder;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;
 pub(crate) mod pool_dirs;
 pub(crate) mod pool_names;
 pub(crate) mod pools;
 mod reshard;
-pub(crate) mod resume;
+pub(crate) mod run_record;
 pub(crate) mod scrub_file;
 pub(crate) mod search_indexes;
 pub(crate) mod set_aside;

@@ -41,7 +41,7 @@ pub(crate) enum DirChoice {
 /// The directories for new pools.
 #[must_use]
 pub(crate) fn configured(config: &Config) -> Vec<PoolDir> {
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     let dirs: Vec<PathBuf> = match config.pool_dirs.as_slice() {
         [] => vec![dir.to_owned()],
         listed => listed.iter().map(|other| dir.join(other)).collect(),

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   DIR/eagle.lock       in each directory: locked (flock) by the serving process; holds its pid
+//!   DIR/eagle.pools      the record of the last run
 //!   DIR/shard-00.pool    the data of shard 0, and so on for each shard
 //!   DIR/shard-00.checkpoint   a snapshot of its index, so the next start need not replay earlier
 //!                        records; with the suffix '.new', an unfinished one
@@ -35,8 +36,8 @@
 use std::{
     ffi::OsStr,
     fs::{self, File, TryLockError},
-    io::{self, Read, Write as _},
-    os::unix::ffi::OsStrExt,
+    io::{self, Read},
+    os::unix::{ffi::OsStrExt, fs::FileExt as _},
     path::{Path, PathBuf},
     time::Instant,
 };
@@ -52,10 +53,11 @@ use eagle_shard::{
 
 use super::{
     backlog_file, checkpoint_file, contents,
+    found_folder::{self, FoundFolder},
     pool_dirs::{self, PoolDir},
     pool_names::PoolName,
     reshard::{self, ReshardJob},
-    resume,
+    run_record::RunFacts,
     shutdown_counts::ShutdownCounts,
 };
 use crate::{
@@ -79,7 +81,7 @@ pub(crate) struct PoolSet {
     /// All directories that may contain pools.
     dirs: Vec<PathBuf>,
     /// The locks are held while these files are open.
-    _locks: Vec<File>,
+    locks: Vec<File>,
     /// The directories for new pools.
     new_pool_dirs: Vec<PoolDir>,
     /// Whether they must be on persistent memory.
@@ -90,12 +92,15 @@ pub(crate) struct PoolSet {
     pub(crate) names: Vec<PoolName>,
     /// The replication state saved by the last process.
     pub(crate) saved_backlog: Option<SavedBacklog>,
-    /// The pools as they were before this process changed any, for comparison with
-    /// `eagle.position`.
+    /// Whether the position and the key journal of the last process may still apply.
+    pub(super) may_resume: bool,
+    /// The folder as it was before this process changed any pool.
+    pub(crate) found: FoundFolder,
+    /// The same for the incarnation of a member.
     pub(crate) at_startup: Option<PoolsAtStartup>,
     pub(crate) shutdown_counts: ShutdownCounts,
-    /// When the last process locked the node's directory.
-    pub(super) last_locked_at: Option<(i64, i64)>,
+    /// What this run has recorded.
+    pub(super) facts: RunFacts,
 }
 
 /// A shard's pool.
@@ -195,12 +200,11 @@ impl PoolSet {
     /// # Errors
     /// Another process has locked one, one is unusable, or it does not support the requested mode.
     pub(crate) fn lock_dirs(config: &Config) -> Result<Option<Self>, StartError> {
-        let dir = PathBuf::from(&config.dir);
+        let dir = config.data_dir().to_owned();
         if config.pool == PoolMode::None {
             return Ok(None);
         }
         let dirs = all_dirs(config)?;
-        let last_locked_at = resume::locked_at(&dir);
         let locks = dirs.iter().map(|dir| lock(dir)).collect::<Result<_, _>>()?;
         // The previous process may have exited between a rename and its sync.
         sync_dirs(&dirs)?;
@@ -213,21 +217,21 @@ impl PoolSet {
             (pool_dirs::configured(config), config.pool == PoolMode::Dax);
         let existing_pools = find_in_dirs(&dirs)?;
         // Done before any pool is changed.
-        let saved_backlog = backlog_file::read_and_remove(&dir, &existing_pools);
+        let found = FoundFolder::read(config, &existing_pools)?;
         let shutdown_counts = ShutdownCounts::read(&dir, &dirs)?;
-        let is_unsafe =
+        let had_unsafe_shutdown =
             shutdown_counts.unsafe_shutdown().inspect(|it| tracing::warn!("{it}")).is_some();
-        let saved_backlog = saved_backlog.filter(|_| !is_unsafe);
         let mut modes =
             dirs.iter().filter_map(|dir| pool_dirs::dax_mode(config.pool, dir).transpose());
-        // A directory that cannot be probed may be unprotected too.
-        let is_unprotected = config.cluster.has_control_plane()
-            && modes.any(|mode| !mode.is_ok_and(|mode| mode.protection.is_durable()));
-        let at_startup = existing_pools.first().map(|(_, first)| {
-            PoolsAtStartup::inspect(&open(first)?, &existing_pools, is_unprotected, is_unsafe)
-                .map_err(|error| file_error(&dir, &error))
+        let first = found.first_pool.filter(|_| config.cluster.has_control_plane());
+        let at_startup = first.map(|first| PoolsAtStartup {
+            last_run: found.last_run,
+            pool_id: first.pool_id,
+            resharded: found.resharded.map(|(_, incarnation)| incarnation),
+            had_unsafe_shutdown,
+            // A directory that cannot be probed may be unprotected too.
+            are_unprotected: modes.any(|mode| !mode.is_ok_and(|it| it.protection.is_durable())),
         });
-        let at_startup = at_startup.transpose()?;
         for (_, path) in &existing_pools {
             on_file(path, checkpoint_file::remove_if_left_over)?;
             let bytes = stage::recover(path, config.accept_damage)
@@ -245,29 +249,37 @@ impl PoolSet {
         Ok(Some(Self {
             dir,
             dirs,
-            _locks: locks,
+            locks,
             new_pool_dirs,
             wants_dax,
             existing_pools,
             names: Vec::new(),
-            saved_backlog,
+            saved_backlog: None,
+            may_resume: false,
+            found,
             at_startup,
             shutdown_counts,
-            last_locked_at,
+            facts: RunFacts::default(),
         }))
     }
 
     /// Saves the replication state. All pools must be synced, and must not change any more.
     pub(crate) fn save_backlog(&self, saved_backlog: &SavedBacklog) {
-        match find_in_dirs(&self.dirs) {
+        match find_in_dirs(&self.dirs).and_then(|found| found_folder::stamps(&found)) {
             Ok(found) => backlog_file::save(&self.dir, &found, saved_backlog),
             Err(error) => tracing::warn!("Replicas need a full sync: {error}"),
         }
     }
 
-    /// Makes replicas take a full sync, because the data changes outside the replication stream.
-    pub(crate) fn forget_replication_state(&mut self) {
-        (self.saved_backlog, self.last_locked_at) = (None, None);
+    /// Writes this process's ID into the lock files. A start that is refused leaves them as they
+    /// are, so that the next one gets the same verdict.
+    pub(super) fn write_pid(&self) -> Result<(), StartError> {
+        let line = format!("{}\n", std::process::id());
+        self.dirs.iter().zip(&self.locks).try_for_each(|(dir, file)| {
+            let write =
+                |_: &Path| file.set_len(0).and_then(|()| file.write_all_at(line.as_bytes(), 0));
+            on_file(&dir.join(LOCK_FILE), write)
+        })
     }
 
     /// Whether there are no pools yet.
@@ -385,11 +397,7 @@ impl PoolSet {
         let lowest = files.iter().map(|file| file.superblock().set_version).min().unwrap_or(0);
         write_superblocks(&mut files, lowest + 1, |file| file.superblock().file_bytes_min)?;
         // That has synced their lengths too.
-        write_superblocks(&mut files, lowest + 2, PoolFile::bytes)?;
-        if let Some(first) = files.first() {
-            contents::record_pools(&self.dir.join(contents::POOLS_FILE), first);
-        }
-        Ok(())
+        write_superblocks(&mut files, lowest + 2, PoolFile::bytes)
     }
 
     fn create(
@@ -499,7 +507,7 @@ pub(crate) fn pool_file_name(shard: u16) -> String {
 /// The node's directory and its pool directories, without duplicates.
 pub(crate) fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
     let mut dirs: Vec<PathBuf> = Vec::new();
-    for dir in std::iter::once(PathBuf::from(&config.dir))
+    for dir in std::iter::once(config.data_dir().to_owned())
         .chain(pool_dirs::configured(config).into_iter().map(|directory| directory.dir))
     {
         let dir = fs::canonicalize(&dir).map_err(|error| file_error(&dir, &error))?;
@@ -516,7 +524,7 @@ pub(crate) fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
 /// # Errors
 /// A directory cannot be read, or two contain a pool for the same shard.
 pub(crate) fn find(config: &Config) -> Result<Vec<(u16, PathBuf)>, StartError> {
-    let (dir, dirs) = (Path::new(&config.dir), all_dirs(config)?);
+    let (dir, dirs) = (config.data_dir(), all_dirs(config)?);
     if let Some(paths) = reshard::finished_pools(dir)? {
         return Ok((0..).zip(paths).collect());
     }
@@ -587,11 +595,11 @@ fn locked_error(dir: &Path, mut lock: File) -> StartError {
     StartError::Locked { dir: dir.to_path_buf(), pid: text.trim().parse().ok() }
 }
 
-/// Locks a directory, and writes this process's pid into the lock file.
+/// Locks a directory.
 pub(super) fn lock(dir: &Path) -> Result<File, StartError> {
     let path = dir.join(LOCK_FILE);
     let failed = |error: &io::Error| file_error(&path, error);
-    let mut file = File::options()
+    let file = File::options()
         .read(true)
         .write(true)
         .create(true)
@@ -599,14 +607,10 @@ pub(super) fn lock(dir: &Path) -> Result<File, StartError> {
         .open(&path)
         .map_err(|error| failed(&error))?;
     match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => return Err(locked_error(dir, file)),
-        Err(TryLockError::Error(error)) => return Err(failed(&error)),
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(locked_error(dir, file)),
+        Err(TryLockError::Error(error)) => Err(failed(&error)),
     }
-    file.set_len(0)
-        .and_then(|()| writeln!(file, "{}", std::process::id()))
-        .map_err(|error| failed(&error))?;
-    Ok(file)
 }
 
 fn open(path: &Path) -> Result<PoolFile, StartError> {
@@ -653,7 +657,7 @@ mod tests {
     };
 
     fn config(dir: &Path, pool: PoolMode) -> Config {
-        Config { dir: dir.to_string_lossy().into_owned(), pool, ..Config::default() }
+        Config { working_dir: dir.to_string_lossy().into_owned(), pool, ..Config::default() }
     }
 
     /// A temporary directory that is removed on drop.
@@ -688,6 +692,7 @@ mod tests {
         // free.
         let dir = TempDirectory::new("lock");
         let first = lock_pools(&dir.0);
+        first.write_pid().unwrap();
         let refused = error_text(PoolSet::lock_dirs(&config(&dir.0, PoolMode::Auto)));
         assert!(refused.contains(&format!("process {}", std::process::id())), "{refused}");
         assert!(
@@ -724,7 +729,7 @@ mod tests {
         let (first, second) = (dir.0.join(pool_file_name(0)), dir.0.join(pool_file_name(1)));
         let kept = fs::read(&second).unwrap();
         fs::remove_file(&second).unwrap();
-        let inspect = || contents::inspect(&config(&dir.0, PoolMode::File));
+        let inspect = || contents::preview(&config(&dir.0, PoolMode::File));
         assert!(error_text(inspect()).contains("shard-01.pool' is missing"));
         fs::copy(&first, &second).unwrap();
         assert!(error_text(inspect()).contains("is of shard 0 and not 1"));
@@ -776,7 +781,7 @@ mod tests {
         let other = TempDirectory::new("another");
         let refused = Config { pool_dirs: names([&two, &two]), ..config([&one, &two]) };
         let refused = error_text(PoolSet::lock_dirs(&Config {
-            dir: other.0.to_string_lossy().into_owned(),
+            working_dir: other.0.to_string_lossy().into_owned(),
             ..refused
         }));
         assert!(refused.contains("in use by process"), "{refused}");

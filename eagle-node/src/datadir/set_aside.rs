@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use super::{contents::POOLS_FILE, functions, index_definitions, pools};
+use super::{functions, index_definitions, pools, run_record};
 use crate::{
     config::{Config, PoolMode},
     file_ops,
@@ -51,7 +51,7 @@ pub(crate) fn move_pools(
     config: &Config,
     requested: Option<PoolReplacement>,
 ) -> Result<(), StartError> {
-    let home = Path::new(&config.dir);
+    let home = config.data_dir();
     if config.pool == PoolMode::None {
         return Ok(());
     }
@@ -111,8 +111,13 @@ fn move_files(home: &Path, dirs: &[PathBuf], replacement: PoolReplacement) -> io
 fn belongs_to_pools(name: &str) -> bool {
     let extension = name.strip_prefix("shard-").and_then(|rest| rest.split_once('.'));
     matches!(extension, Some((_, "pool" | "checkpoint" | "stage" | "search")))
-        || [POOLS_FILE, functions::FILE_NAME, index_definitions::FILE_NAME, missing_keys::FILE_NAME]
-            .contains(&name)
+        || [
+            run_record::FILE_NAME,
+            functions::FILE_NAME,
+            index_definitions::FILE_NAME,
+            missing_keys::FILE_NAME,
+        ]
+        .contains(&name)
 }
 
 /// Deletes damaged pools once the node has synced, or needs their space to sync with a healthy

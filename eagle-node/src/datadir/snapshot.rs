@@ -351,7 +351,7 @@ impl SnapshotWriter {
         if !(is_full_sync && replicas.has_logged_refusal.load(Ordering::Relaxed)) {
             tracing::info!("Background saving started");
         }
-        let mut directory = Path::new(&config.dir).join(&config.snapshot_dir);
+        let mut directory = config.working_dir().join(&config.snapshot_dir);
         if self.shared.integrity.has_unlinked_pool() && !is_full_sync {
             // The working directory may be gone too.
             fs::create_dir_all(&directory)
@@ -626,7 +626,7 @@ fn create_snapshot_dir(config: &Config, is_full_sync: bool) -> io::Result<&Path>
     let directory = Path::new(&config.snapshot_dir);
     match fs::create_dir_all(directory) {
         Ok(()) => Ok(directory),
-        Err(error) if is_full_sync && file_ops::is_read_only(&error) => Ok(Path::new(&config.dir)),
+        Err(error) if is_full_sync && file_ops::is_read_only(&error) => Ok(config.working_dir()),
         Err(error) => Err(with_path(&error, "create the directory", directory)),
     }
 }

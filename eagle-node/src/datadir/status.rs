@@ -9,7 +9,7 @@ use std::{
     convert::Infallible,
     fs, io,
     os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
@@ -46,10 +46,13 @@ pub(crate) struct StatusRecorder {
 
 impl StatusRecorder {
     /// Restores the events of earlier processes, records this start, and starts the thread.
-    pub(crate) fn start(shared: Arc<SharedState>, has_admin_port: bool) -> io::Result<Self> {
+    pub(crate) fn start(
+        shared: Arc<SharedState>,
+        has_crashed: bool,
+        has_admin_port: bool,
+    ) -> io::Result<Self> {
         let config = shared.config().1;
-        let path =
-            (config.pool != PoolMode::None).then(|| Path::new(&config.dir).join(EVENTS_FILE));
+        let path = (config.pool != PoolMode::None).then(|| config.data_dir().join(EVENTS_FILE));
         let bytes = path
             .as_ref()
             .and_then(|path| file_ops::retry(|| fs::read(path)).ok())
@@ -57,8 +60,6 @@ impl StatusRecorder {
         let saved: Vec<RecentEvent> = serde_json::from_slice(&bytes).unwrap_or_default();
         let events = &shared.status.events;
         saved.iter().for_each(|event| events.record(event.kind, event.unix_ms, &event.text));
-        let last = |kind| saved.iter().rposition(|event| event.kind == kind);
-        let has_crashed = last(EventKind::Start) > last(EventKind::Stop);
         if has_crashed {
             tracing::warn!(
                 "The last stop was unclean: the server failed, was killed or lost power, or this \
@@ -95,20 +96,15 @@ impl EventsFile {
         let events = self.shared.status.events.to_vec();
         // A failure is retried. The log has the events too.
         if let Some(path) = self.path.as_ref().filter(|_| events != self.saved)
-            && write_events(path, &serde_json::to_vec(&events).expect("plain data")).is_ok()
+            && file_ops::replace_even_if_full(
+                path,
+                &serde_json::to_vec(&events).expect("plain data"),
+            )
+            .is_ok()
         {
             self.saved = events;
         }
     }
-}
-
-/// A full disk has no space for a second file. If overwriting fails too, the next start has no
-/// events, which is better than a false report of a crash.
-fn write_events(path: &Path, json: &[u8]) -> io::Result<()> {
-    file_ops::replace(path, json).or_else(|error| match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => fs::write(path, json),
-        _ => Err(error),
-    })
 }
 
 fn spawn(mut file: EventsFile) -> io::Result<(Sender<()>, Receiver<()>)> {
@@ -141,11 +137,12 @@ fn refresh_disks(shared: &SharedState) {
     }
 }
 
-/// The writable file systems of `dir`, `pool-dirs` and `snapshot-dir`, each under its first path.
+/// The writable file systems of the data, its pools and its snapshots, each under its first path.
 /// One that reports no size would look full, and is left out.
 fn disk_space(config: &Config) -> Vec<DiskSpace> {
-    let (dir, mut devices) = (Path::new(&config.dir), std::collections::BTreeSet::new());
-    let others = config.pool_dirs.iter().chain([&config.snapshot_dir]).map(|name| dir.join(name));
+    let (dir, mut devices) = (config.data_dir(), std::collections::BTreeSet::new());
+    let others = config.pool_dirs.iter().map(|name| dir.join(name));
+    let others = others.chain([config.working_dir().join(&config.snapshot_dir)]);
     let measure = |path: PathBuf| {
         let stats = rustix::fs::statvfs(&path).ok()?;
         let is_writable = !stats.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY);

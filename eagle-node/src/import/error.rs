@@ -26,6 +26,12 @@ pub(crate) enum ImportError {
          yes', else with '--load-snapshot {snapshot}'."
     )]
     AmbiguousSource { aof: PathBuf, snapshot: PathBuf },
+    /// The `dump.rdb` of somebody else is older than the node's own snapshot.
+    #[error(
+        "'{placed}' was put here, but '{own}' is newer, and EagleDB begins with one of them: move \
+         the other away."
+    )]
+    AmbiguousSnapshot { placed: PathBuf, own: PathBuf },
     #[error("'{path}' cannot be read: {error}")]
     Unreadable { path: PathBuf, error: io::Error },
     #[error("'{path}' cannot be read: '{line}'")]

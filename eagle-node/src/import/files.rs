@@ -21,7 +21,6 @@ use super::{
     aof,
     error::ImportError,
     known_files::KnownFiles,
-    placed_snapshot,
     rdb::{self, LoadOptions, LoadSummary},
     source::{ImportSource, PoolUse, exists, loadable_files, restored_aof, unloaded_warnings},
     sync_files::{REWIND_MARKER, SNAPSHOT_FILE, delete_rewound_data},
@@ -35,8 +34,8 @@ use crate::{
 };
 
 const MARKER_FILE: &str = "eagle.importing";
-/// Precedes the path in the marker of an optional import. To earlier releases it is the same path.
-const OPTIONAL_PREFIX: &str = "./";
+/// Precedes the path in the marker of a placed file. To earlier releases it is the same path.
+const PLACED_PREFIX: &str = "./";
 /// Identifies the pools that the import of a file fills. No finished directory has this file, so
 /// restoring one does not overwrite it.
 pub(crate) const TARGET_FILE: &str = "eagle.importing.pools";
@@ -53,8 +52,8 @@ pub(crate) struct ImportPlan {
     is_sync: bool,
     /// The source of the earlier attempt, unless that was a sync.
     interrupted: Option<PathBuf>,
-    /// It fills existing, empty pools. The node starts even if it fails.
-    is_optional: bool,
+    /// The file replaces the data of an earlier run, whose own snapshots a retry must not load.
+    is_placed: bool,
 }
 
 /// The contents of the marker in a directory, if it exists.
@@ -150,12 +149,11 @@ impl ImportPlan {
         let dir = config.data_dir();
         let marker = if has_persistence { read_import_marker(dir)? } else { None };
         let is_retry = marker.is_some();
-        let was_optional =
-            has_data && marker.as_ref().is_some_and(|text| text.starts_with(OPTIONAL_PREFIX));
+        let was_placed = marker.as_ref().is_some_and(|text| text.starts_with(PLACED_PREFIX));
         let plan = |source: ImportSource, is_sync: bool| {
             let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
-            let is_optional = was_optional && interrupted.as_deref() == Some(source.path());
-            Self { source, is_retry, is_sync, interrupted, has_persistence, is_optional }
+            let is_placed = was_placed && interrupted.as_deref() == Some(source.path());
+            Self { source, is_retry, is_sync, interrupted, has_persistence, is_placed }
         };
         if let Some(text) = &marker
             && let Some(source) = interrupted_sync(dir, text, has_data)?
@@ -170,7 +168,7 @@ impl ImportPlan {
             (None, _) => false,
             (Some(aof), Some(text)) => dir.join(text) == aof,
             (Some(_), None) => {
-                config.backup.restores_if_empty || !exists(&dir.join(data_set::FILE_NAME))?
+                config.backup.restores_if_empty() || !exists(&dir.join(data_set::FILE_NAME))?
             }
         };
         let source = if !config.import.snapshot.is_empty() && !is_restored {
@@ -179,7 +177,7 @@ impl ImportPlan {
         } else if let Some(path) = marker.as_ref().map(|text| dir.join(text)) {
             match ImportSource::at(path.clone())? {
                 // Any other file has the data from before the pools were emptied.
-                found if was_optional => found.or(Some(ImportSource::Missing(path))),
+                found if was_placed => found.or(Some(ImportSource::Missing(path))),
                 // `appendonly` may select another file than at the first attempt.
                 Some(source)
                     if config.appendonly.is_none()
@@ -195,49 +193,17 @@ impl ImportPlan {
         Ok(source.map(|source| plan(source, false)))
     }
 
-    /// The import of a snapshot that was put beside the pools. The caller checks that those are
-    /// empty.
-    pub(crate) fn for_placed_snapshot(config: &Config) -> Option<Self> {
-        Some(Self {
-            source: ImportSource::placed_snapshot(config)?,
-            is_retry: false,
-            has_persistence: true,
-            is_sync: false,
-            interrupted: None,
-            is_optional: true,
-        })
+    /// The import of this file into pools that are empty or missing.
+    pub(crate) fn for_placed_file(path: PathBuf) -> Result<Self, ImportError> {
+        let source =
+            ImportSource::at(path.clone())?.ok_or(ImportError::MissingSnapshot { path })?;
+        let (is_retry, is_sync, interrupted) = (false, false, None);
+        Ok(Self { source, is_retry, has_persistence: true, is_sync, interrupted, is_placed: true })
     }
 
-    /// Whether it is such an import.
-    pub(crate) fn is_optional(&self) -> bool {
-        self.is_optional
-    }
-
-    /// The warning if such an import fails.
-    pub(crate) fn failure_warning(&self, error: &dyn std::fmt::Display) -> String {
-        format!(
-            "'{}' is not loaded, and the pools stay empty: {error}",
-            self.source.path().display()
-        )
-    }
-
-    /// Empties the pools again after such a failure, and ends the loading.
-    pub(crate) fn roll_back(
-        listeners: &LoopbackListeners,
-        shared: &SharedState,
-    ) -> Result<(), ImportError> {
-        let (mut loader, config) = (ShardedLoader::open(listeners, false)?, shared.config().1);
-        let path = config.data_dir().to_path_buf();
-        // The file may count as loaded already.
-        KnownFiles::read(&config).replace(&[]).map_err(|error| ImportError::MarkerNotRemoved {
-            path: path.join(MARKER_FILE),
-            error,
-        })?;
-        loader.delete_all_data()?;
-        loader.wait_until_durable()?;
-        remove_import_marker(&path)?;
-        shared.loading.end_import(0, unix_ms());
-        Ok(())
+    /// Whether an earlier start has begun it.
+    pub(crate) fn is_retry(&self) -> bool {
+        self.is_retry
     }
 
     /// A warning for each file that a start with this plan, or without one, does not load.
@@ -291,7 +257,7 @@ impl ImportPlan {
         if self.has_persistence && !self.is_sync {
             // A relative path stays valid in a copy of the directory.
             let (dir, path) = (config.data_dir(), self.source.path());
-            let prefix = Path::new(if self.is_optional { OPTIONAL_PREFIX } else { "" });
+            let prefix = Path::new(if self.is_placed { PLACED_PREFIX } else { "" });
             let path = prefix.join(path.strip_prefix(dir).unwrap_or(path));
             write_import_marker(dir, &path.to_string_lossy())?;
         }
@@ -354,26 +320,16 @@ impl ImportPlan {
             }
         }
         let path = self.source.path().display();
-        let result = self.load(&config, &shared.loading, Some(&mut loader)).and_then(|loaded| {
-            if self.has_persistence {
-                loader.wait_until_durable()?;
-            }
-            Ok(loaded)
-        });
-        if result.is_err() && self.is_optional {
-            // No key may arrive after the rollback.
-            loader.close();
+        let (commands, loaded) = self.load(&config, &shared.loading, Some(&mut loader))?;
+        if self.has_persistence {
+            loader.wait_until_durable()?;
         }
-        let (commands, loaded) = result?;
         loaded.list_missing_keys(&mut loader, shared)?;
         let mut refused = loaded.refused;
         refused.add_counts(loader.skipped_counts());
         refused.log_skipped();
         if refused.is_empty() {
             self.set_known_files(&config, self.source.files());
-            if !self.is_sync {
-                placed_snapshot::record_own_snapshot(&config);
-            }
         }
         if self.has_persistence {
             remove_import_marker(config.data_dir())?;

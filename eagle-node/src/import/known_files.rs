@@ -3,8 +3,6 @@
 //! warns about it, and no snapshot overwrites it.
 //!
 //! The record has one fingerprint per line. If it is lost, all files are unknown, which is safe.
-//! A line of JSON may follow, the *note* of [`super::placed_snapshot`]. Every release drops it
-//! before it installs a snapshot.
 
 use std::{
     fmt,
@@ -16,6 +14,7 @@ use std::{
 
 use eagle_shard::rdb::snapshot::{RdbError, RdbErrorKind, RdbItem, RdbParser};
 use rustix::fs::{Access, access};
+use serde::{Deserialize, Serialize};
 
 use crate::{config::Config, file_ops};
 
@@ -52,6 +51,21 @@ impl fmt::Display for FileFingerprint {
     }
 }
 
+/// Identifies a file's data in any copy: its length, and the checksum of its tail if it can be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileContents(u64, Option<u32>);
+
+impl FileContents {
+    /// `None` if the file is absent or empty.
+    pub(crate) fn of(path: &Path) -> Option<Self> {
+        let found = match FileFingerprint::of(path) {
+            Ok(file) => Self(file.bytes, Some(file.tail_checksum)),
+            Err(_) => Self(fs::metadata(path).ok()?.len(), None),
+        };
+        (found.0 > 0).then_some(found)
+    }
+}
+
 /// The fingerprints of the files that a node has loaded or written.
 #[derive(Debug)]
 pub(crate) struct KnownFiles {
@@ -62,7 +76,7 @@ pub(crate) struct KnownFiles {
 
 impl KnownFiles {
     pub(crate) fn read(config: &Config) -> Self {
-        let (dir, suffix) = (Path::new(&config.dir), super::source::own_file_suffix(config));
+        let (dir, suffix) = (config.working_dir(), super::source::own_file_suffix(config));
         let name = format!("eagle.{}.known{suffix}", config.dbfilename);
         let mut path = dir.join(&name);
         // A server without pools may be able to write only its snapshots.
@@ -80,46 +94,30 @@ impl KnownFiles {
         FileFingerprint::of(file).is_ok_and(|found| lines.any(|line| line == found.to_string()))
     }
 
+    /// Whether a known file has had this data, whatever its modification time was.
+    pub(crate) fn has_contents(&self, FileContents(bytes, checksum): FileContents) -> bool {
+        let Some((text, checksum)) = self.text.as_ref().zip(checksum) else { return false };
+        let (start, end) = (format!("{bytes} "), format!(" {checksum:08x}"));
+        text.lines().any(|line| line.starts_with(&start) && line.ends_with(&end))
+    }
+
     /// Whether none of these files has unknown data.
     pub(crate) fn covers(&self, files: &[PathBuf]) -> bool {
         files.iter().all(|file| is_empty_file(file) || self.contains(file))
     }
 
-    /// Durably makes these files the only known ones, and drops the note.
+    /// Durably makes these files the only known ones.
     pub(crate) fn replace(&mut self, files: &[PathBuf]) -> io::Result<()> {
         let found = files.iter().filter_map(|file| FileFingerprint::of(file).ok());
         let mut lines: Vec<String> = found.map(|found| format!("{found}\n")).collect();
         lines.dedup();
-        self.write(lines.concat())
-    }
-
-    /// Whether no file is known.
-    pub(super) fn is_empty(&self) -> bool {
-        self.text.as_ref().is_some_and(|text| text.lines().all(is_note))
-    }
-
-    pub(super) fn note(&self) -> Option<&str> {
-        self.text.as_ref()?.lines().find(|line| is_note(line))
-    }
-
-    pub(super) fn set_note(&mut self, note: &str) -> io::Result<()> {
-        let unreadable = || io::Error::other(format!("{} cannot be read", self.path.display()));
-        let lines = self.text.as_ref().ok_or_else(unreadable)?.lines();
-        let lines: Vec<&str> = lines.filter(|line| !is_note(line)).chain([note, ""]).collect();
-        self.write(lines.join("\n"))
-    }
-
-    fn write(&mut self, text: String) -> io::Result<()> {
+        let text = lines.concat();
         if Some(&text) != self.text.as_ref() {
-            file_ops::retry(|| file_ops::replace(&self.path, text.as_bytes()))?;
+            file_ops::retry(|| file_ops::replace_even_if_full(&self.path, text.as_bytes()))?;
             self.text = Some(text);
         }
         Ok(())
     }
-}
-
-fn is_note(line: &str) -> bool {
-    line.starts_with('{')
 }
 
 /// Whether a file has data and is no snapshot of EagleDB. Its server may be unable to read the

@@ -7,7 +7,6 @@ mod aof;
 pub(crate) mod error;
 pub(crate) mod files;
 pub(crate) mod known_files;
-pub(crate) mod placed_snapshot;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
 pub(crate) mod refused;

@@ -16,8 +16,9 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     aof,
     error::ImportError,
-    known_files::{FileFingerprint, KnownFiles, is_empty_file, try_is_foreign},
-    placed_snapshot::{self, SnapshotOrigin},
+    known_files::{
+        FileContents, FileFingerprint, KnownFiles, is_empty_file, is_foreign, try_is_foreign,
+    },
 };
 use crate::{
     config::{Config, PoolMode},
@@ -79,39 +80,36 @@ impl ImportSource {
         // The files of a Redis stay in the directory long after their import.
         // With `snapshot-dir .`, the snapshot may be one of them, and Redis would load its AOF.
         let [own_path, redis_path] = snapshot_paths(config);
-        let prefers_aof = config.appendonly == Some(true)
-            && own_path == redis_path
+        let prefers_aof = own_path == redis_path
             && own.is_some()
             && aof.is_some()
             && try_is_foreign(&own_path)
                 .map_err(|error| ImportError::unreadable(&own_path, error))?;
         let aof = if !prefers_aof && modified(&own)? >= modified(&aof)? { None } else { aof };
         let is_newest = aof.is_none() && modified(&own)? >= modified(&snapshot)?;
-        if is_newest || own.is_some() && may_share_dir(config) {
+        if own.is_some() && may_share_dir(config) {
             return Ok(own);
+        } else if is_newest {
+            // A backup that was put back may have its old time.
+            let placed = FileContents::of(&redis_path).filter(|placed| {
+                Some(*placed) != FileContents::of(&own_path)
+                    && !KnownFiles::read(config).has_contents(*placed)
+            });
+            return match placed {
+                Some(_) => {
+                    Err(ImportError::AmbiguousSnapshot { placed: redis_path, own: own_path })
+                }
+                None => Ok(own),
+            };
         }
         match (aof, snapshot) {
-            (Some(aof), _) if config.backup.restores_if_empty && is_restored => Ok(Some(aof)),
+            (Some(aof), _) if config.backup.restores_if_empty() && is_restored => Ok(Some(aof)),
             (Some(aof), Some(snapshot)) if config.appendonly.is_none() => {
                 let [aof, snapshot] = [aof, snapshot].map(|source| source.path().to_owned());
                 Err(ImportError::AmbiguousSource { aof, snapshot })
             }
             (aof, snapshot) => Ok(aof.or(snapshot)),
         }
-    }
-
-    /// The `dump.rdb` that somebody has put beside the pools of a standalone primary since its
-    /// clean stop, unless the operator may have meant another file.
-    pub(super) fn placed_snapshot(config: &Config) -> Option<Self> {
-        let ([_, path], named) = (snapshot_paths(config), &config.import.snapshot);
-        let is_known = |aof: Self| KnownFiles::read(config).covers(aof.files());
-        let is_wanted = config.replica.primary.is_empty()
-            && !config.cluster.has_control_plane()
-            && placed_snapshot::origin(config) == SnapshotOrigin::PlacedAfterStop
-            && (named.is_empty() || Path::new(&config.dir).join(named) == path)
-            && (config.appendonly == Some(false)
-                || find_aof(config).is_ok_and(|aof| aof.is_none_or(is_known)));
-        is_wanted.then_some(Self::Snapshot(path))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -146,7 +144,7 @@ impl ImportSource {
 
 /// The two names of the newest snapshot: in `snapshot-dir`, and where Redis has it.
 pub(crate) fn snapshot_paths(config: &Config) -> [PathBuf; 2] {
-    let dir = Path::new(&config.dir);
+    let dir = config.working_dir();
     [dir.join(&config.snapshot_dir).join(&config.dbfilename), dir.join(&config.dbfilename)]
 }
 
@@ -180,6 +178,23 @@ pub(crate) fn loadable_files(config: &Config) -> Vec<PathBuf> {
     all_sources(config).flatten().flat_map(|source| source.files().to_vec()).collect()
 }
 
+/// The files of the AOF that a start without pools would consider, and the path that identifies it.
+pub(crate) fn loadable_aof(config: &Config) -> Option<(Vec<PathBuf>, PathBuf)> {
+    let is_restored = restored_aof(config).is_ok_and(|aof| aof.is_some());
+    let aof = find_aof(config).ok()?.filter(|_| config.appendonly != Some(false) || is_restored)?;
+    Some((aof.files().to_vec(), aof.path().to_owned()))
+}
+
+/// Whether the directory still has files of a Redis that the node has imported. That Redis may
+/// return to it.
+pub(crate) fn has_imported_files(config: &Config) -> bool {
+    let ([_, snapshot], known) = (snapshot_paths(config), KnownFiles::read(config));
+    let mut files = redis_aof(config).into_iter().flat_map(|aof| aof.0).chain([snapshot]);
+    let mut entries = fs::read_dir(config.working_dir()).into_iter().flatten().flatten();
+    files.any(|file| known.contains(&file) && is_foreign(&file))
+        || entries.any(|entry| entry.file_name().to_string_lossy().contains("Z-imported-"))
+}
+
 /// A warning for each file whose data the node will lack. It starts from its pools, or else from
 /// `loaded`, or else empty.
 pub(super) fn unloaded_warnings(
@@ -192,7 +207,7 @@ pub(super) fn unloaded_warnings(
         pools == PoolUse::Current && known.covers(source.files())
             || loaded.is_some_and(|loaded| loaded.fingerprints() == source.fingerprints())
     };
-    let dir = Path::new(&config.dir);
+    let dir = config.working_dir();
     let named = Some(&config.import.snapshot).filter(|name| !name.is_empty());
     let mut paths: Vec<PathBuf> = named
         .map(|name| dir.join(name))
@@ -209,9 +224,6 @@ pub(super) fn unloaded_warnings(
             Ok(source) => paths.push(source.path().to_owned()),
             Err(error) => warnings.push(format!("{error}. It is not loaded")),
         }
-    }
-    if pools == PoolUse::Current && placed_snapshot::origin(config) != SnapshotOrigin::Unchanged {
-        paths.push(dir.join(&config.dbfilename));
     }
     let reason = match loaded {
         _ if pools != PoolUse::None => "the data comes from the pools".to_owned(),
@@ -245,7 +257,7 @@ fn all_sources(config: &Config) -> impl Iterator<Item = Result<ImportSource, Imp
 
 /// The manifest of a restored backup, if the node's directory has one.
 pub(crate) fn restored_aof(config: &Config) -> Result<Option<PathBuf>, ImportError> {
-    let dir = Path::new(&config.dir).join(RESTORED_DIR);
+    let dir = config.working_dir().join(RESTORED_DIR);
     let path = dir.join(data_set::FILE_NAME);
     match file_ops::exists(&path) {
         // The folder of another user's Redis, which this server was told to ignore.
@@ -276,7 +288,7 @@ fn find_aof(config: &Config) -> Result<Option<ImportSource>, ImportError> {
             .ok_or(ImportError::MissingManifest { path })
             .map(Some);
     }
-    let (dir, name) = (Path::new(&config.dir), &config.import.aof_name);
+    let (dir, name) = (config.working_dir(), &config.import.aof_name);
     let aof_dir = dir.join(&config.import.aof_dir);
     let manifest = aof_dir.join(format!("{name}.manifest"));
     for path in [manifest.clone(), dir.join(name)] {

@@ -111,8 +111,8 @@ pub fn start(config: &Config) -> Result<(), LogError> {
     let sink: Box<dyn Write + Send> = match config.logfile.as_str() {
         "" => Box::new(io::stdout()),
         name => {
-            let path =
-                path(config).map_err(|error| LogError::Directory(config.dir.clone(), error))?;
+            let path = path(config)
+                .map_err(|error| LogError::Directory(config.working_dir.clone(), error))?;
             destination.file = CString::new(path.as_os_str().as_encoded_bytes()).ok();
             Box::new(LogFile::open(&path).map_err(|error| LogError::File(name.to_owned(), error))?)
         }
@@ -139,7 +139,7 @@ pub fn path(config: &Config) -> io::Result<PathBuf> {
     if path.is_absolute() {
         Ok(path.to_owned())
     } else {
-        Ok(fs::canonicalize(&config.dir)?.join(path))
+        Ok(fs::canonicalize(config.working_dir())?.join(path))
     }
 }
 
@@ -303,7 +303,7 @@ mod tests {
             super::path(&bare).unwrap(),
             fs::canonicalize("/tmp").unwrap().join("eagle.log")
         );
-        let nowhere = start(&Config { dir: "/nowhere".to_owned(), ..bare }).unwrap_err();
+        let nowhere = start(&Config { working_dir: "/nowhere".to_owned(), ..bare }).unwrap_err();
         assert!(
             nowhere.directive() == "dir" && nowhere.to_string().contains("'/nowhere'"),
             "{nowhere}"

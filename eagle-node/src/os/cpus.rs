@@ -91,7 +91,7 @@ impl CpuPlacement {
         self.is_pinned = config.pins_cores().unwrap_or(self.is_from_list || fills_cpus);
         // Pools in several folders stay with the nodes for which they were created.
         if !self.is_pinned && config.pool_dirs.is_empty() && self.numa_node_count() > 1 {
-            let device = BlockDevice::of(Path::new(&config.dir)).numa_node;
+            let device = BlockDevice::of(config.data_dir()).numa_node;
             let first = self.numa_nodes.iter().position(|node| *node == device);
             // `rustix` would look for the vDSO, which crashes under Valgrind.
             // SAFETY: sched_getcpu has no preconditions.

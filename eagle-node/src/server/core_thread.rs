@@ -132,7 +132,7 @@ impl CoreThreadArgs {
         let loaded = notifier(sender, |()| MainEvent::Loaded);
         let pool = file.zip(growth_file).zip(checkpoint);
         let node = handles.shared.clone();
-        let persisted_cores = handles.shutdown.persisted_cores.clone();
+        let shutdown = handles.shutdown.clone();
         let parts = CoreLoopParts {
             core,
             handles,
@@ -158,7 +158,8 @@ impl CoreThreadArgs {
             && !is_unlinked(core.shard())
         {
             pools::write_checkpoint(core.shard());
-            persisted_cores.fetch_add(1, Ordering::AcqRel);
+            shutdown.has_persisted_keys.fetch_or(core.shard().usage().keys > 0, Ordering::AcqRel);
+            shutdown.persisted_cores.fetch_add(1, Ordering::AcqRel);
             search_indexes::save_at_shutdown(core.shard_mut(), node.config().1.shutdown_timeout_s);
         }
         Ok(Box::new(core))

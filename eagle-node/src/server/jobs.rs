@@ -288,7 +288,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
                 config.replica.primary.clear();
             }
             let rewritten = rewrite::rewrite_file(&config, *include_defaults);
-            let moved = config.launch.data_dir.as_ref().filter(|dir| **dir != config.dir);
+            let moved = config.launch.data_dir.as_ref().filter(|dir| **dir != config.working_dir);
             if let (Ok(()), Some(dir)) = (&rewritten, moved) {
                 tracing::warn!(
                     "'dir' was saved as '{dir}', because CONFIG SET does not move the pools"

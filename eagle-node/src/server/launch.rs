@@ -92,11 +92,12 @@ pub(crate) fn daemonize(config: &Config, is_flag: bool) -> io::Result<DaemonRole
     Ok(DaemonRole::Launcher(code.map_or(1, |code| (code as u8).max(1))))
 }
 
+/// A supervisor's variables reach all of its descendants, so they count only with `supervised auto`.
 fn is_supervised(mode: SupervisorMode) -> bool {
     let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
     let parent = fs::read_to_string(format!("/proc/{}/comm", parent_id())).unwrap_or_default();
     matches!(mode, SupervisorMode::Systemd | SupervisorMode::Upstart)
-        || ["NOTIFY_SOCKET", "UPSTART_JOB", "SUPERVISOR_ENABLED"].into_iter().any(is_set)
+        || mode == SupervisorMode::Auto && ["NOTIFY_SOCKET", "UPSTART_JOB"].into_iter().any(is_set)
         || env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid.parse() == Ok(process::id()))
         || SUPERVISORS.contains(&parent.trim_end())
 }
@@ -121,7 +122,7 @@ fn detach_after(wait: Duration) {
 
 fn pid_file_path(config: &Config) -> Option<PathBuf> {
     let name = &config.launch.pid_file;
-    (!name.is_empty()).then(|| Path::new(&config.dir).join(name))
+    (!name.is_empty()).then(|| config.working_dir().join(name))
 }
 
 fn read_pid(path: &Path) -> io::Result<Option<u32>> {

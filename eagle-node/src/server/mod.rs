@@ -85,12 +85,13 @@ use crate::{
         index_definitions,
         pool_names::PoolName,
         pools::{NewPoolParams, Pool, PoolSet},
-        resume, set_aside,
+        set_aside,
         snapshot::{self, SnapshotSender},
         status::StatusRecorder,
     },
     discovery::DiscoveryServer,
     engine::durability::commit_gate::CommitMode,
+    last_run::RunEnd,
     log::pluralize,
     origin::CoreId,
     os::{
@@ -302,7 +303,8 @@ impl ServerNode {
         let handle = ClusterHandle::start(&shared, &loopback, recorder, clock, (&shutdown, &waker));
         let cluster = handle?.map(Arc::new);
 
-        let saved = (saved_backlog, resume::open(pool_set.as_ref(), &pools, &shared));
+        let resume_file = pool_set.as_ref().and_then(|it| it.open_resume_files(&pools, &shared));
+        let saved = (saved_backlog, resume_file);
         let (replicas, snapshots, job_context) =
             start_services(&shared, loopback, cluster, &shutdown, clock, &waker, saved)
                 .map_err(|error| StartError::System { operation: "start a thread", error })?;
@@ -356,7 +358,10 @@ impl ServerNode {
         if let Some(pool_set) = &mut self.pools {
             pool_set.names = pools.iter().flatten().map(|pool| PoolName::of(&pool.file)).collect();
         }
-        let started = StatusRecorder::start(self.handles.shared.clone(), self.admin.is_some());
+        let end = self.pools.as_ref().map(|pools| pools.found.last_run.end);
+        let has_crashed = matches!(end, Some(RunEnd::Crashed | RunEnd::PowerLost));
+        let started =
+            StatusRecorder::start(self.handles.shared.clone(), has_crashed, self.admin.is_some());
         let failed = |error| StartError::System { operation: "start a thread", error };
         self.status_recorder = Some(started.map_err(failed)?);
         let JobContext { loopback: own_cores, cluster, .. } = &self.job_context;
@@ -588,8 +593,8 @@ fn log_pools(config: &Config) {
     }
     if config.declines_persistence && config.pool != PoolMode::None {
         tracing::warn!(
-            "Despite 'save \"\"' and 'appendonly no', all data is written to the pools. To keep it \
-             off the disk, set 'pool none'"
+            "Despite 'save \"\"' and 'appendonly no', all data is written to the pools, because \
+             the folder has some or the configuration needs them"
         );
     }
 }

@@ -9,16 +9,12 @@
 //! A *core* is a thread that serves one shard, and its *ring* is its io_uring. glommio is the
 //! executor that runs it, and has rings of its own.
 
-use std::{
-    ffi::CString,
-    fs, io,
-    os::unix::ffi::OsStrExt,
-    path::{Path, PathBuf},
-};
+use std::{ffi::CString, fs, io, os::unix::ffi::OsStrExt, path::Path};
 
 use crate::{
     config::{Config, PoolMode},
-    datadir::pools,
+    datadir::{pools, run_record},
+    file_ops,
     os::{start_error::StartError, threads},
     runtime::{core_loop::LINGERING_MAX, ring},
     shared::client_permits::reserve_files,
@@ -52,21 +48,19 @@ pub(crate) fn needs_writable_directory(config: &Config) -> bool {
     config.pool != PoolMode::None || config.cluster.has_control_plane()
 }
 
-/// Sets `pool none` for a server that was told to keep nothing and cannot write its directory, in
-/// which Redis would start. Existing pools, or settings that need them, prevent that. Returns
-/// whether it did.
-pub(crate) fn drop_unwritable_pools(config: &mut Config) -> bool {
-    let is_dropped = config.declines_persistence
+/// Sets `pool none` for a server that was told to keep nothing, unless its folder has had pools, or
+/// other settings ask for them.
+pub(crate) fn drop_unwanted_pools(config: &mut Config) {
+    let record = config.data_dir().join(run_record::FILE_NAME);
+    if config.declines_persistence
         && config.pool == PoolMode::Auto
         && config.pool_dirs.is_empty()
         && !config.tiering
-        && !config.cluster.has_control_plane()
-        && !is_writable(Path::new(&config.dir))
-        && pools::find(config).is_ok_and(|found| found.is_empty());
-    if is_dropped {
+        && pools::find(config).is_ok_and(|found| found.is_empty())
+        && matches!(file_ops::exists(&record), Ok(false))
+    {
         config.set_auto_value("pool", "none");
     }
-    is_dropped
 }
 
 /// Enters the working directory, and checks that it is writable.
@@ -74,14 +68,14 @@ pub(crate) fn drop_unwritable_pools(config: &mut Config) -> bool {
 /// # Errors
 /// It does not exist, or is not writable and has to be.
 pub(crate) fn enter_directory(config: &Config) -> Result<(), StartError> {
-    let path = PathBuf::from(&config.dir);
+    let path = config.data_dir().to_owned();
     std::env::set_current_dir(&path)
         .map_err(|error| StartError::NoDirectory { dir: path.clone(), error })?;
     if !is_writable(Path::new(".")) {
         if needs_writable_directory(config) {
             return Err(StartError::NotWritable { dir: path });
         }
-        tracing::warn!("The directory '{}' is not writable: {READ_ONLY_DIRECTORY}", config.dir);
+        tracing::warn!("The directory '{}' is not writable: {READ_ONLY_DIRECTORY}", path.display());
     }
     Ok(())
 }

@@ -111,12 +111,12 @@ impl ProcessSettings<'_> {
         let changed = |current: &Config| {
             let mut changed = args.apply_to(current)?;
             if let Some(directory) = directory {
-                changed.dir = directory.display().to_string();
+                changed.working_dir = directory.display().to_string();
                 // A data directory that was renamed gets its new path this way.
                 if let Some(data_dir) = &mut changed.launch.data_dir
                     && matches!(file_ops::exists(current.data_dir()), Ok(false))
                 {
-                    data_dir.clone_from(&changed.dir);
+                    data_dir.clone_from(&changed.working_dir);
                 }
             }
             Ok::<_, ConfigSetError>(changed)

@@ -41,7 +41,7 @@ use crate::{
     datadir::{contents, pool_names, pools::PoolSet, scrub_file::ScrubFileWriter, snapshot},
     discovery::DiscoveryServer,
     file_ops,
-    import::{known_files::KnownFiles, placed_snapshot},
+    import::{known_files::KnownFiles, source::has_imported_files},
     log,
     os::{
         allocator::HeapTrimmer,
@@ -286,7 +286,7 @@ impl ServerNode {
             contents::record_final_snapshot(&self.handles.shared);
         }
         self.remove_unfinished_snapshot();
-        self.record_snapshot_state();
+        self.record_stop();
         self.handles.listeners.load().remove_unix_socket();
         if let Some(recorder) = &mut self.status_recorder {
             recorder.record_stop();
@@ -338,23 +338,35 @@ impl ServerNode {
     }
 
     /// Whether an event requests a shutdown that needs a final snapshot: for save points, as in
-    /// Redis, or for an unlinked pool. `SHUTDOWN` takes its own, as far as its core can know.
+    /// Redis, for an unlinked pool, or for a Redis that may return to its files. `SHUTDOWN` takes
+    /// its own, as far as its core can know.
     fn wants_snapshot(&self, event: &MainEvent) -> bool {
         let shared = &self.handles.shared;
         let needs_rescue = || {
             self.check_pool_names();
             shared.needs_rescue_snapshot()
         };
+        // After a disk error, only a rescue can succeed.
+        let can_save = || self.check_storage().is_ok();
         match event {
-            // After a disk error, only a rescue can succeed.
             MainEvent::Signal => {
-                needs_rescue() || !shared.config().1.save.is_empty() && self.check_storage().is_ok()
+                needs_rescue()
+                    || can_save() && (!shared.config().1.save.is_empty() || self.may_move_back())
             }
             MainEvent::Shutdown(ShutdownMode::Orderly | ShutdownMode::Immediate) => {
-                needs_rescue() && !shared.integrity.may_stop_unsaved.load(Ordering::Acquire)
+                !shared.integrity.may_stop_unsaved.load(Ordering::Acquire)
+                    && (needs_rescue() || can_save() && self.may_move_back())
             }
             _ => false,
         }
+    }
+
+    /// Whether a Redis may return to the folder, and would lack what only the pools have. That
+    /// snapshot pauses writes, which would delay a member's handover, or stop a primary's stream.
+    fn may_move_back(&self) -> bool {
+        let config = self.handles.shared.config().1;
+        let is_standalone = config.replica.is_primary() && !config.cluster.has_control_plane();
+        self.pools.is_some() && is_standalone && has_imported_files(&config)
     }
 
     /// Schedules a final snapshot. The node shuts down after it, or at once on a later SIGINT.
@@ -373,11 +385,15 @@ impl ServerNode {
             // node itself holds the pause, not a client.
             if self.handles.shared.config().1.pool == PoolMode::None
                 || self.handles.shared.integrity.has_unlinked_pool()
+                || self.may_move_back()
             {
                 self.handles.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
             }
-            let is_forced = matches!(event, MainEvent::Shutdown(_))
-                && shared.integrity.is_stop_forced.load(Ordering::Acquire);
+            // The pools have all data, so a snapshot that is only for Redis must not prevent a stop.
+            let is_optional = !shared.needs_rescue_snapshot() && shared.config().1.save.is_empty();
+            let is_forced = is_optional
+                || matches!(event, MainEvent::Shutdown(_))
+                    && shared.integrity.is_stop_forced.load(Ordering::Acquire);
             shared.integrity.may_stop_unsaved.store(is_forced, Ordering::Release);
             self.handles.shared.snapshots.schedule_final();
             self.waker.wake_all();
@@ -534,8 +550,8 @@ impl ServerNode {
         self.pools.as_ref().filter(|_| is_synced)
     }
 
-    /// Records for the next start how `dump.rdb` relates to the pools.
-    fn record_snapshot_state(&self) {
+    /// Records for the next start how this run has ended.
+    fn record_stop(&mut self) {
         let (shared, config) = (&self.handles.shared, self.handles.shared.config().1);
         self.check_pool_names();
         if shared.integrity.has_unlinked_pool() {
@@ -543,12 +559,13 @@ impl ServerNode {
             if let Err(error) = file_ops::optional(KnownFiles::read(&config).replace(&[])) {
                 tracing::warn!("The record of written snapshots cannot be updated: {error}");
             }
-        } else if self
-            .synced_pools()
-            .is_some_and(|pools| pools.dir().as_os_str() == config.dir.as_str())
-            && shared.snapshots.in_progress().is_none()
+        } else if self.synced_pools().is_some()
+            && let Some(pools) = &mut self.pools
         {
-            placed_snapshot::record_clean_stop(&config);
+            let has_keys = self.handles.shutdown.has_persisted_keys.load(Ordering::Acquire);
+            if let Err(error) = pools.end_run(shared, has_keys) {
+                tracing::warn!("The next start takes this stop for a crash: {error}");
+            }
         }
     }
 

@@ -40,12 +40,7 @@ use crate::{
         snapshot,
     },
     file_ops,
-    import::{
-        error::ImportError,
-        files::{ImportPlan, TARGET_FILE, unix_ms},
-        placed_snapshot,
-        sync_files::remove_sync_snapshot,
-    },
+    import::{error::ImportError, files::ImportPlan, sync_files::remove_sync_snapshot},
     log::pluralize,
     origin::{CoreId, TurnTime},
     os::clock::NodeClock,
@@ -79,20 +74,20 @@ use crate::{
         loading::LoadingProgress,
         replication::{data_set::DataSetState, replicas::ReplicaRegistry},
         shutdown::{RestartReason, ShutdownState},
-        status::{events::EventKind, missing_keys},
+        status::missing_keys,
         sync_positions::SyncPositions,
     },
 };
 
 /// Enters the node's directory, and sets the OOM score.
 pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
-    if preflight::drop_unwritable_pools(config) {
-        tracing::warn!("With 'save \"\"', 'appendonly no' and a read-only folder, no data is kept");
-    }
+    preflight::drop_unwanted_pools(config);
+    config.launch.is_restart = restart::reason().is_some();
     preflight::enter_directory(config)?;
     if let Ok(path) = std::env::current_dir() {
-        config.dir = path.display().to_string();
-        config.launch.data_dir = (config.pool != PoolMode::None).then(|| config.dir.clone());
+        config.working_dir = path.display().to_string();
+        config.launch.data_dir =
+            (config.pool != PoolMode::None).then(|| config.working_dir.clone());
     }
     if let Err(error) = oom::adjust(config) {
         tracing::warn!("Unable to write oom_score_adj: {error}");
@@ -163,7 +158,7 @@ pub(super) fn restore_role_and_data(
     events: &Receiver<MainEvent>,
 ) -> Result<(), StartError> {
     restore_role(config).map_err(|error| StartError::Pools(error.to_string()))?;
-    if !config.backup.restores_if_empty {
+    if !config.backup.may_ask_store() {
         return Ok(());
     }
     let (copy, is_founder) = (config.clone(), restart::reason() == Some(&RestartReason::Restore));
@@ -264,8 +259,8 @@ pub(super) struct StartupData {
     pub(super) pools: Vec<Option<Pool>>,
     /// The pending import, and the warnings about data that is not loaded.
     pub(super) plan: StartupPlan,
-    /// The progress of loading, and the data's feature version and ID.
-    pub(super) state: (LoadingProgress, FeatureState, DataSetState),
+    /// The progress of loading, the data's feature version and ID, and the ID of the run.
+    pub(super) state: (LoadingProgress, FeatureState, DataSetState, u64),
 }
 
 /// Opens or creates the pools of all cores.
@@ -275,7 +270,10 @@ pub(super) fn open_pools(
     cpus: &CpuPlacement,
     now: TurnTime,
 ) -> Result<StartupData, StartError> {
-    let plan = contents::inspect(config)?;
+    let plan = match pool_set {
+        Some(pool_set) => contents::inspect(config, &pool_set.found)?,
+        None => contents::preview(config)?,
+    };
     plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     // This precedes new pools, which would count as those of 0.1.0 after a crash.
     let features = open_features(config, &plan);
@@ -293,21 +291,10 @@ pub(super) fn open_pools(
     let params = NewPoolParams { hash_seed, pool_id, extent_bytes, slot_map, colocation_digest };
     let numa_nodes: Vec<Option<usize>> =
         (0..cores).map(|core| cpus.numa_node_of_core(core)).collect();
-    if let Some(pool_set) = pool_set {
-        if plan.import.as_ref().is_some_and(ImportPlan::is_optional) {
-            pool_set.forget_replication_state();
-        }
-        let shard = core_config(CoreId(0), config, params, None).shard;
-        pool_set.reshard_if_needed(
-            &numa_nodes,
-            (params, &config.colocated_patterns),
-            &shard,
-            config,
-        )?;
-    }
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     let new_seed = pool_set.as_ref().filter(|pools| pools.is_empty()).map(|_| hash_seed);
-    contents::protect_unloaded(config, &plan, new_seed).map_err(import_error)?;
+    let first_pool = pool_set.as_ref().and_then(|pools| pools.found.first_pool);
+    contents::protect_unloaded(config, &plan, first_pool, hash_seed).map_err(import_error)?;
     let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
     if let Some(import_plan) = &plan.import {
         import_plan.start(config, &loading).map_err(import_error)?;
@@ -317,23 +304,24 @@ pub(super) fn open_pools(
     if plan.recovers_flush {
         loading.begin_import(0, now.unix.0);
     }
-    let pools: Vec<Option<Pool>> = match pool_set {
-        Some(pool_set) => pool_set.open(&numa_nodes, params)?.into_iter().map(Some).collect(),
-        None => (0..cores).map(|_| None).collect(),
-    };
-    if let Some(first) = &pools[0] {
-        placed_snapshot::record_start(config).map_err(StartError::File)?;
-        contents::record_pools(&dir.join(contents::POOLS_FILE), &first.file);
-        if plan.import.as_ref().is_some_and(|import| !import.is_sync()) {
-            contents::record_pools(&dir.join(TARGET_FILE), &first.file);
+    let (mut pools, mut run_id) = (Vec::from_iter((0..cores).map(|_| None)), 0);
+    if let Some(pool_set) = pool_set {
+        run_id = pool_set.begin_run(config, &plan, pool_id)?;
+        let shard = core_config(CoreId(0), config, params, None).shard;
+        let layout = (params, &config.colocated_patterns[..]);
+        pool_set.reshard_if_needed(&numa_nodes, layout, &shard, config)?;
+        let opened = pool_set.open(&numa_nodes, params)?;
+        if new_seed.is_some() {
+            pool_set.record_pools(opened[0].file.superblock());
         }
+        pools = opened.into_iter().map(Some).collect();
     }
     if new_seed.is_some() && plan.import.is_some() {
         contents::remove_old_definitions(dir).map_err(import_error)?;
     }
     eagle_pmem::reached!("pools_opened");
     log_pools(config);
-    Ok(StartupData { params, pools, plan, state: (loading, features, data_set) })
+    Ok(StartupData { params, pools, plan, state: (loading, features, data_set, run_id) })
 }
 
 /// The size of the extents of new pools. Fails if the limit on their size leaves too few extents.
@@ -361,7 +349,7 @@ fn open_features(config: &Config, plan: &StartupPlan) -> FeatureState {
         ),
         _ => {}
     }
-    FeatureState::in_dir(Path::new(&config.dir), plan.feature_version)
+    FeatureState::in_dir(config.data_dir(), plan.feature_version)
 }
 
 /// Runs the import at startup. If that is a full sync that was interrupted and cannot be loaded,
@@ -378,16 +366,8 @@ pub(super) fn run_import(
     if result.is_ok() {
         startup::remove_imported_files(&config);
     }
-    if let Some(error) =
-        result.as_ref().err().filter(|_| plan.is_optional() && !loopback.is_closed())
-    {
-        let warning = plan.failure_warning(error);
-        tracing::error!("{warning}");
-        shared.status.events.record(EventKind::Warning, unix_ms(), &warning);
-        return ImportPlan::roll_back(loopback, shared);
-    }
     let is_kept = loopback.is_closed() || config.pool == PoolMode::None;
-    if is_kept || !remove_sync_snapshot(Path::new(&config.dir)) {
+    if is_kept || !remove_sync_snapshot(config.data_dir()) {
         return result;
     }
     let Err(error) = result else { return Ok(()) };
@@ -422,7 +402,7 @@ fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
 pub(super) fn create_shared(
     config: Config,
     pool_set: Option<&PoolSet>,
-    (loading, features, data_set): (LoadingProgress, FeatureState, DataSetState),
+    (loading, features, data_set, run_id): (LoadingProgress, FeatureState, DataSetState, u64),
     (supervisor, io_backend, cpus): (&ServiceNotifier, IoBackend, &CpuPlacement),
     now: TurnTime,
 ) -> Result<Arc<SharedState>, StartError> {
@@ -449,7 +429,7 @@ pub(super) fn create_shared(
     // This also applies to a new pool, which takes a moment to get ready.
     shared.loading = loading;
     shared.features = features;
-    shared.data_set = data_set;
+    (shared.data_set, shared.recorded_run) = (data_set, run_id);
     *shared.oversized = restart::oversized_transactions();
     shared.status.set_certificate_expiries(loaded::current().expiries);
     // An *epoch* is a round in which the cores agree on which transactions are durable on all
@@ -460,6 +440,7 @@ pub(super) fn create_shared(
         shared.pool_positions = PoolPositions::new(cores);
     }
     if let Some(pool_set) = pool_set {
+        shared.primary_link.set_local_writes(pool_set.found.has_local_writes());
         shared.scrub_progress = scrub_file::load(pool_set.dir(), cores.into());
         shared.integrity.missing_keys.open(pool_set.dir()).map_err(|error| {
             let message = format!("'{}' cannot be read: {error}", missing_keys::FILE_NAME);

@@ -186,6 +186,8 @@ pub struct SharedState {
     pub index_definitions: RcuCell<Arc<IndexCatalog>>,
     /// The file that persists them, if any.
     pub index_definitions_file: Option<PathBuf>,
+    /// The name of this run in the record of its data folder.
+    pub(crate) recorded_run: u64,
     /// A flush is not committed yet, so that file must keep the definitions that it drops.
     pub(crate) has_uncommitted_flush: AtomicBool,
     /// The state of the current snapshot, and the results of earlier ones.
@@ -369,6 +371,7 @@ impl SharedState {
             library_guards: library_guard::LibraryGuards::default(),
             index_definitions: RcuCell::new(Arc::default()),
             index_definitions_file: None,
+            recorded_run: 0,
             has_uncommitted_flush: AtomicBool::new(false),
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),

@@ -1,10 +1,7 @@
 //! The state by which the cores pause writes and drain together: for a shutdown, a *handover*
 //! (`CLUSTER FAILOVER`, or a primary's shutdown in a cluster), `FAILOVER` or `CLIENT PAUSE`.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +66,9 @@ pub(crate) struct ShutdownState {
     /// The number of cores with nothing in flight any more.
     pub(crate) drained_cores: AtomicUsize,
     /// The number of cores that have exited with all their data synced.
-    pub(crate) persisted_cores: Arc<AtomicUsize>,
+    pub(crate) persisted_cores: AtomicUsize,
+    /// One of them has keys.
+    pub(crate) has_persisted_keys: AtomicBool,
     /// Times that a core was stuck and was woken (`server::watchdog`).
     pub(crate) stuck_core_wakeups: AtomicU64,
 }

@@ -45,7 +45,7 @@ use crate::{
     config::{Config, PoolMode},
     datadir::{
         checkpoint_file,
-        contents::{StartupPlan, inspect},
+        contents::{StartupPlan, preview},
         pools::{self, checkpoint_path, lock_shared},
         search_indexes::index_path,
         transactions::{UnresolvedTransactions, load, read_only_config},
@@ -211,9 +211,9 @@ fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError
     report.condition = report.pools.iter().map(|pool| pool.condition).max().unwrap_or_default();
 
     preview_role(config).map_err(|error| StartError::Pools(error.to_string()))?;
-    let StartupPlan { import, warnings, .. } = inspect(config)?;
+    let StartupPlan { import, warnings, .. } = preview(config)?;
     report.warnings = warnings;
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     // A standalone server ignores the file of that name which a Redis Cluster has left.
     let is_member = config.cluster.has_control_plane()
         || pools::on_file(&dir.join(position_file::FILE_NAME), file_ops::exists)?;
@@ -222,15 +222,10 @@ fn check(config: &mut Config, report: &mut CheckReport) -> Result<(), StartError
         verify_state_file(&state_file).map_err(|error| pools::file_error(&state_file, &error))?;
     }
     if let Some(import) = &import {
-        match import.verify(config) {
-            Ok(()) => report.import = import.path().map(|path| path.display().to_string()),
-            Err(error) if import.is_optional() => {
-                report.warnings.push(import.failure_warning(&error));
-            }
-            Err(error) => return Err(StartError::Pools(error.to_string())),
-        }
+        import.verify(config).map_err(|error| StartError::Pools(error.to_string()))?;
+        report.import = import.path().map(|path| path.display().to_string());
     }
-    if report.import.is_none() && (paths.is_empty() || import.is_some_and(|it| !it.is_optional())) {
+    if report.import.is_none() && (paths.is_empty() || import.is_some()) {
         return Err(StartError::Pools(format!(
             "'{}' has no pools with data, and no file that a start would load",
             dir.display()

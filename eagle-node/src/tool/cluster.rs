@@ -304,7 +304,7 @@ fn new_runtime() -> io::Result<Runtime> {
 }
 
 fn recover(config: &Config) -> ToolResult {
-    let (dir, bus) = (Path::new(&config.dir), subcommand_bus_options(config, None)?);
+    let (dir, bus) = (config.data_dir(), subcommand_bus_options(config, None)?);
     print_diagnostic(&format!("Folder: {}", path::absolute(dir)?.display()));
     let slots = match new_runtime()?
         .block_on(driver::recover(&dir.join(&config.cluster.file), &bus))?
@@ -323,7 +323,7 @@ fn recover(config: &Config) -> ToolResult {
 }
 
 fn detach(config: &Config) -> ToolResult {
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     let (_lock, file) = (pools::lock_shared(dir)?, dir.join(&config.cluster.file));
     if pools::on_file(&file, Path::try_exists)? {
         driver::detach(&file)?;

@@ -160,7 +160,7 @@ fn to_text(report: &DoctorReport) -> String {
 }
 
 fn run_checks(mut config: Config) -> Vec<DoctorFinding> {
-    preflight::drop_unwritable_pools(&mut config);
+    preflight::drop_unwanted_pools(&mut config);
     let config = &config;
     let read = |path: &str| fs::read_to_string(path).ok();
     let mut findings = vec![machine::kernel(&preflight::kernel_release())];

@@ -171,7 +171,7 @@ impl TargetServer {
         }
         let wants_tcp = args.host.is_some() || args.port.is_some() || args.tls;
         let own_socket = (config.port == 0 && !config.unixsocket.is_empty() && !wants_tcp)
-            .then(|| Path::new(&config.dir).join(&config.unixsocket));
+            .then(|| Path::new(&config.working_dir).join(&config.unixsocket));
         let takes_tls_port = tls.port != 0 && (args.tls || config.port == 0);
         let port = args.port.unwrap_or(if takes_tls_port { tls.port } else { config.port });
         let uses_tls = args.tls || port != 0 && port == tls.port;
@@ -269,7 +269,7 @@ impl TargetServer {
         let is_explicit =
             self.has_address_option() || sources.contains(&Some(&SettingSource::Flag));
         let has_address = is_explicit || sources != [None; 3];
-        let Config { dir, config_file, .. } = &self.config;
+        let Config { working_dir: dir, config_file, .. } = &self.config;
         // A relative `dir` depends on where the server was started, so its file says more.
         let names_dir = self.source("dir").is_some_and(|it| {
             *it == SettingSource::Flag

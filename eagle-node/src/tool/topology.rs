@@ -33,7 +33,7 @@ use crate::{
 /// The configured directories cannot be read.
 pub(super) fn describe(config: &Config) -> Result<String, StartError> {
     let config = &mut config.clone();
-    preflight::drop_unwritable_pools(config);
+    preflight::drop_unwanted_pools(config);
     let mut cpus = CpuPlacement::of_this_process(config);
     let found = if config.pool == PoolMode::None { Vec::new() } else { pools::find(config)? };
     let (shards, reason) = shards(config, &cpus, &found);

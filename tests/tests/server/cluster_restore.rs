@@ -143,7 +143,9 @@ fn the_last_node_in_sync_waits_for_an_operator_if_it_starts_empty() {
         let mut cluster = pair_and_voter(&["--pool", pool]);
         write_keys(&cluster, 0, "key");
         kill_last_in_sync(&mut cluster, 0);
-        remove_files(cluster.nodes[0].process.dir(), "shard-");
+        for prefix in ["shard-", "eagle.pools"] {
+            remove_files(cluster.nodes[0].process.dir(), prefix);
+        }
         start_stale(&mut cluster, 0);
         assert_eq!(send_command(&cluster, 1, "CLUSTER FAILOVER TAKEOVER"), "OK");
         assert_eq!(find_primary(&cluster), 1);

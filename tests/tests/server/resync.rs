@@ -452,6 +452,12 @@ fn a_replica_below_its_memory_limit_resumes_after_a_clean_restart() {
     assert_eq!(call(&primary, "SET k v"), "OK");
     wait_until(&replica, "it follows", || call(&replica, "GET k") == "v");
     assert_eq!(call(&replica, "GET own"), "kept");
+    // It still knows that it differs, so its own replicas must get that write.
+    assert_eq!(call(&replica, "REPLICAOF NO ONE"), "OK");
+    wait_until(&replica, "it takes a write", || call(&replica, "SET later 1") == "OK");
+    assert_eq!(call(&primary, &format!("REPLICAOF 127.0.0.1 {}", replica.port())), "OK");
+    wait_until(&primary, "it has the write", || call(&primary, "GET later") == "1");
+    assert_eq!(call(&primary, "GET own"), "kept");
 }
 
 #[test]

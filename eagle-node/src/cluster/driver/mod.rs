@@ -32,7 +32,6 @@ use std::{
     collections::BTreeMap,
     fmt,
     net::{IpAddr, TcpListener},
-    path::Path,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::Ordering,
@@ -275,7 +274,7 @@ impl ClusterHandle {
         runtime.block_on(cluster_thread.process_ready());
         check_stored_kind(&cluster_thread.control_plane, &config)?;
         cluster_thread.warn_if_unprotected(&shared.config().1);
-        let group = read_synced_group(Path::new(&config.dir)).map_err(StartError::File)?;
+        let group = read_synced_group(config.data_dir()).map_err(StartError::File)?;
         cluster_thread.roles = RoleTracker::at_start(shared, group.or(former_group), has_left);
         Self::spawn(runtime, cluster_thread, (listeners, receiver), loopback)
             .map(Some)

@@ -24,7 +24,7 @@ impl ClusterThread {
     pub(super) fn start_pool_check(&mut self) {
         let backup = &self.shared.config().1.backup;
         self.control_plane.formation.must_ask_store =
-            backup.restores_if_empty && !backup.has_asked_store;
+            backup.restores_if_empty() && !backup.has_asked_store;
         let watermarks = self.position_recorder.as_deref().map(PositionRecorder::watermarks);
         self.control_plane.start_pool_check(watermarks.unwrap_or_default());
         let Some(positions) = self.position_recorder.as_deref() else { return };

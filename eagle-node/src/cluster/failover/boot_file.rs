@@ -9,9 +9,12 @@
 //! `CLEAN` is 1 after a clean shutdown. Otherwise it is 2 if the node has run without
 //! `sync always` for some client, or else 0. Releases up to 0.3.0 read 2 as 0.
 
-use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
+use std::{fs, io, path::Path};
 
-use crate::file_ops;
+use crate::{
+    file_ops,
+    last_run::{FileStamp, FileTime},
+};
 
 const FILE_NAME: &str = "eagle.boot";
 const UNKNOWN_BOOT_ID: &str = "-";
@@ -77,37 +80,13 @@ impl BootRecord {
         file_ops::replace(&dir.join(FILE_NAME), text.as_bytes())
     }
 
-    /// The file's ctime, in seconds and nanoseconds.
-    pub(super) fn changed_at(dir: &Path) -> io::Result<(i64, i64)> {
-        let file = file_ops::metadata(&dir.join(FILE_NAME))?;
-        Ok(file.map_or((0, 0), |file| (file.ctime(), file.ctime_nsec())))
-    }
-
-    /// Whether the machine may have rebooted since a process that did not shut down cleanly.
-    pub(super) fn has_lost_power(&self) -> bool {
-        !self.is_clean_shutdown && self.has_rebooted()
+    /// The file's ctime.
+    pub(super) fn changed_at(dir: &Path) -> io::Result<FileTime> {
+        Ok(FileStamp::read(&dir.join(FILE_NAME))?.unwrap_or_default().ctime)
     }
 
     /// Whether the machine may have rebooted since the last process.
     pub(super) fn has_rebooted(&self) -> bool {
         self.boot_id == UNKNOWN_BOOT_ID || self.boot_id != current_boot_id()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_reboot_without_a_clean_shutdown_is_a_power_loss() {
-        // A process crash is not a power loss.
-        let dir = tempfile::tempdir().expect("a directory");
-        let read = || BootRecord::read(dir.path()).unwrap().expect("a record");
-        BootRecord::write(dir.path(), 7, false, false).expect("written");
-        assert!(read().salt == 7 && !read().has_lost_power());
-        for (text, has_lost_power) in [("before 7 1\n", false), ("before 7 0\n", true)] {
-            fs::write(dir.path().join(FILE_NAME), text).expect("written");
-            assert_eq!(read().has_lost_power(), has_lost_power);
-        }
     }
 }

@@ -24,11 +24,11 @@ use std::{
     convert::Infallible,
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::{FileExt as _, MetadataExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use eagle_pmem::{LogTail, PoolFile};
@@ -40,6 +40,7 @@ use crate::{
     cluster::{GenerationWatermark, PoolReport},
     config::SyncMode,
     file_ops,
+    last_run::{FileChange, FileId, FileStamp, FileTime, LastRun, PoolOrigin, RunEnd, RunEvidence},
     os::{entropy::entropy, threads::spawn_named},
     replication::replica::position_mark::highest_offset,
     shared::{SharedState, cluster::pool_positions::PoolPosition},
@@ -53,49 +54,28 @@ const ROUNDS_PER_SYNC: u64 = 10;
 /// The bits of a generation that change without a sync. A power loss can only undo these.
 const UNSYNCED_MASK: u64 = 0xff;
 
-/// A file timestamp, in seconds and nanoseconds.
-type FileTime = (i64, i64);
-
-/// Distinguishes a file from a copy of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct FileId {
-    inode: u64,
-    /// Needed because file systems reuse the inode numbers of deleted files.
-    created: Option<SystemTime>,
-}
-
-impl FileId {
-    fn of(metadata: &fs::Metadata) -> Self {
-        Self { inode: metadata.ino(), created: metadata.created().ok() }
-    }
-
-    fn is_same(self, other: Self) -> bool {
-        self.inode == other.inode && self.created.zip(other.created).is_none_or(|(a, b)| a == b)
-    }
-}
-
 /// The pools as found at startup, before any is changed.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct PoolsAtStartup {
+    pub(crate) last_run: LastRun,
     /// The ID of the first pool.
-    pool_id: u64,
-    files: Vec<fs::Metadata>,
+    pub(crate) pool_id: u64,
+    /// The incarnation that a start has given them before it has resharded them.
+    pub(crate) resharded: Option<u64>,
     /// Their persistent memory has had an unsafe shutdown since the last start.
-    had_unsafe_shutdown: bool,
+    pub(crate) had_unsafe_shutdown: bool,
     /// They are on persistent memory that does not promise to survive a power loss.
-    are_unprotected: bool,
+    pub(crate) are_unprotected: bool,
 }
 
 impl PoolsAtStartup {
-    pub(crate) fn inspect(
-        first: &PoolFile,
-        pools: &[(u16, PathBuf)],
-        are_unprotected: bool,
-        had_unsafe_shutdown: bool,
-    ) -> io::Result<Self> {
-        let pool_id = first.superblock().pool_id;
-        let files = pools.iter().map(|(_, path)| fs::metadata(path)).collect::<Result<_, _>>()?;
-        Ok(Self { pool_id, files, had_unsafe_shutdown, are_unprotected })
+    /// The incarnation that pools with the same data will have, if this start reshards these.
+    pub(crate) fn next_incarnation(&self, dir: &Path, sync: SyncMode) -> io::Result<u64> {
+        Ok(find_incarnation(BootRecord::read(dir)?.as_ref(), self, (true, sync)))
+    }
+
+    fn has_lost_power(&self) -> bool {
+        self.last_run.end == RunEnd::PowerLost || self.had_unsafe_shutdown
     }
 }
 
@@ -134,62 +114,64 @@ impl PositionRecord {
         serde_json::from_str(json).ok().filter(|_| is_intact)
     }
 
-    /// Whether some pool is not the file that this record describes.
-    fn has_other_files(&self, found: &PoolsAtStartup) -> bool {
-        let mut pairs = self.pools.iter().zip(&found.files);
-        pairs.any(|(pool, file)| !pool.file.is_same(FileId::of(file)))
+    /// `Some(None)` if a power loss has torn the file.
+    fn read(dir: &Path) -> io::Result<Option<Option<Self>>> {
+        let path = dir.join(FILE_NAME);
+        let bytes =
+            file_ops::read(&path).map_err(|error| file_ops::with_path(&error, "read", &path));
+        Ok(bytes?.map(|bytes| Self::decode(&bytes)))
     }
+}
 
-    /// Whether files were overwritten in place. A change of their owner looks the same.
-    fn has_overwritten_files(&self, boot_changed: FileTime, found: &PoolsAtStartup) -> bool {
-        let is_overwritten = |file: &fs::Metadata| {
-            (file.ctime(), file.ctime_nsec())
-                > (file.mtime(), file.mtime_nsec()).max(self.boot_changed)
+/// Adds what a member's last run has recorded of itself and of these pools. Returns the ID of the
+/// pools that it has recorded.
+pub(crate) fn add_evidence(
+    dir: &Path,
+    pool_id: u64,
+    files: &[FileStamp],
+    evidence: &mut RunEvidence,
+) -> io::Result<Option<u64>> {
+    let (boot, boot_changed) = (BootRecord::read(dir)?, BootRecord::changed_at(dir)?);
+    evidence.was_stopped = boot.as_ref().map(|boot| boot.is_clean_shutdown);
+    evidence.has_rebooted = boot.is_some_and(|boot| boot.has_rebooted());
+    evidence.pools = FileChange::None;
+    let record = PositionRecord::read(dir)?.flatten();
+    if let Some(record) = record.as_ref().filter(|record| record.pool_id == pool_id) {
+        let change = |(pool, file): (&PoolRecord, &FileStamp)| {
+            file.change_since_use(pool.file, (record.boot_changed, boot_changed))
         };
-        boot_changed != self.boot_changed || found.files.iter().any(is_overwritten)
+        evidence.pools = record.pools.iter().zip(files).map(change).max().unwrap_or_default();
     }
+    Ok(record.map(|record| record.pool_id))
 }
 
-fn read_file(dir: &Path) -> io::Result<Option<Vec<u8>>> {
-    let path = dir.join(FILE_NAME);
-    file_ops::read(&path).map_err(|error| file_ops::with_path(&error, "read", &path))
-}
-
-/// Determines the incarnation of pools that existed at startup, and updates the record to match
-/// them.
+/// Determines the incarnation of pools that existed at startup.
 fn find_incarnation(
-    (boot, boot_changed): (Option<BootRecord>, FileTime),
+    boot: Option<&BootRecord>,
     found: &PoolsAtStartup,
-    record: &mut PositionRecord,
     (is_resharded, sync): (bool, SyncMode),
 ) -> u64 {
     let Some(boot) = boot else {
         return incarnation::successor(found.pool_id, entropy());
     };
-    // The previous incarnation, which is stored XORed with the pool ID.
-    let before = found.pool_id ^ boot.salt;
-    // An older release keeps no record.
-    let is_recorded = record.pool_id == found.pool_id;
-    let is_copy = is_recorded && record.has_other_files(found);
-    let is_overwritten = is_recorded && record.has_overwritten_files(boot_changed, found);
-    if boot.has_rebooted() {
-        record.watermarks.values_mut().for_each(|watermark| watermark.is_before_reboot = true);
-    }
-    if boot.has_lost_power() || found.had_unsafe_shutdown {
-        record.generation |= UNSYNCED_MASK;
-        record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
-    }
+    let before = found.resharded.unwrap_or(found.pool_id ^ boot.salt);
     // The last process may have had another `sync`. An older release does not record it.
-    let has_deferred_syncs = boot.has_deferred_syncs || sync != SyncMode::Always;
-    let has_lost_unsynced = found.had_unsafe_shutdown
-        || boot.has_lost_power() && (has_deferred_syncs || found.are_unprotected);
-    if is_copy && !boot.is_clean_shutdown {
-        tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
-        incarnation::new_lineage(before, entropy())
-    } else if is_copy || is_overwritten || is_resharded || has_lost_unsynced {
-        incarnation::successor(before, entropy())
-    } else {
-        before
+    let may_lack_syncs =
+        boot.has_deferred_syncs || sync != SyncMode::Always || found.are_unprotected;
+    match (found.last_run.pools, found.last_run.end) {
+        (PoolOrigin::New | PoolOrigin::Missing | PoolOrigin::Replaced, _)
+        | (PoolOrigin::Copied, RunEnd::Unknown | RunEnd::Crashed | RunEnd::PowerLost) => {
+            incarnation::new_lineage(before, entropy())
+        }
+        (PoolOrigin::Copied | PoolOrigin::Touched, _) => incarnation::successor(before, entropy()),
+        (PoolOrigin::Same, end) => {
+            let has_lost_unsynced =
+                found.had_unsafe_shutdown || end == RunEnd::PowerLost && may_lack_syncs;
+            match is_resharded || has_lost_unsynced {
+                true => incarnation::successor(before, entropy()),
+                false => before,
+            }
+        }
     }
 }
 
@@ -312,10 +294,8 @@ impl PositionRecorder {
 
     /// Whether this file was restored with the pools: it was created after they were last used.
     pub(crate) fn is_copied_file(&self, path: &Path) -> bool {
-        let created = file_ops::retry(|| fs::metadata(path)).and_then(|file| file.created()).ok();
-        let created = created.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
-        let created = created.map(|at| (at.as_secs().cast_signed(), i64::from(at.subsec_nanos())));
-        self.are_pools_copied && created.is_some_and(|at| at > self.initial_record.boot_changed)
+        let is_later = |file: FileStamp| file.is_created_after(self.initial_record.boot_changed);
+        self.are_pools_copied && FileStamp::read(path).is_ok_and(|file| file.is_some_and(is_later))
     }
 
     /// Determines the incarnation of the node's pools, stores it, and starts the thread.
@@ -329,22 +309,28 @@ impl PositionRecorder {
         pools: &[&PoolFile],
     ) -> io::Result<Arc<Self>> {
         let pool_id = pools[0].superblock().pool_id;
-        let (boot, boot_changed) = (BootRecord::read(dir)?, BootRecord::changed_at(dir)?);
-        let stored = read_file(dir)?.map(|bytes| PositionRecord::decode(&bytes));
+        let (boot, stored) = (BootRecord::read(dir)?, PositionRecord::read(dir)?);
         let is_torn = stored.as_ref().is_some_and(Option::is_none);
         let mut record = stored.flatten().unwrap_or_default();
-        let recorded = found.filter(|found| record.pool_id == found.pool_id);
-        let are_pools_copied = recorded.is_some_and(|found| record.has_other_files(found));
-        let is_restored = are_pools_copied
-            || recorded.is_some_and(|found| record.has_overwritten_files(boot_changed, found));
-        let has_lost_power = boot.as_ref().is_some_and(BootRecord::has_lost_power)
-            || found.is_some_and(|found| found.had_unsafe_shutdown);
+        let origin = found.map_or(PoolOrigin::New, |found| found.last_run.pools);
+        let are_pools_copied = matches!(origin, PoolOrigin::Copied | PoolOrigin::Replaced);
+        let is_restored = are_pools_copied || origin == PoolOrigin::Touched;
+        let has_lost_power = found.is_some_and(PoolsAtStartup::has_lost_power);
+        let has_rebooted = boot.as_ref().is_some_and(BootRecord::has_rebooted);
         let has_deferred_syncs = shared.config().1.sync() != SyncMode::Always
-            || boot.as_ref().is_some_and(|boot| boot.has_deferred_syncs && !boot.has_rebooted());
+            || boot.as_ref().is_some_and(|boot| boot.has_deferred_syncs && !has_rebooted);
         let mut incarnation = found.map_or_else(entropy, |found| {
             let changes = (found.pool_id != pool_id, shared.config().1.sync());
-            find_incarnation((boot, boot_changed), found, &mut record, changes)
+            find_incarnation(boot.as_ref(), found, changes)
         });
+        if are_pools_copied && boot.is_some_and(|boot| !boot.is_clean_shutdown) {
+            tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
+        }
+        record.watermarks.values_mut().for_each(|it| it.is_before_reboot |= has_rebooted);
+        if has_lost_power {
+            record.generation |= UNSYNCED_MASK;
+            record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
+        }
         if is_torn {
             incarnation = incarnation::successor(incarnation, entropy());
         }
@@ -352,7 +338,7 @@ impl PositionRecorder {
         let describe = |(shard, pool): (usize, &&PoolFile)| {
             let (written, synced) =
                 known.get(shard).map(|pool| (pool.written, pool.synced)).unwrap_or_default();
-            Ok(PoolRecord { file: FileId::of(&fs::metadata(pool.path())?), written, synced })
+            Ok(PoolRecord { file: FileStamp::of(&fs::metadata(pool.path())?).id, written, synced })
         };
         record.pools = pools.iter().enumerate().map(describe).collect::<io::Result<_>>()?;
         record.pool_id = pool_id;
@@ -499,25 +485,24 @@ impl PositionRecorder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::last_run::SnapshotOrigin;
 
     #[test]
     fn a_power_loss_is_judged_by_the_sync_mode_before_it() {
         // The new process has `sync always` in both cases.
         let dir = tempfile::tempdir().expect("a directory");
+        let (end, pools) = (RunEnd::PowerLost, PoolOrigin::Same);
         let found = PoolsAtStartup {
+            last_run: LastRun { end, pools, snapshot: SnapshotOrigin::Known },
             pool_id: 1,
-            files: Vec::new(),
+            resharded: None,
             had_unsafe_shutdown: false,
             are_unprotected: false,
         };
         for has_deferred_syncs in [false, true] {
             BootRecord::write(dir.path(), 0, false, has_deferred_syncs).expect("written");
-            let path = dir.path().join("eagle.boot");
-            let text = fs::read_to_string(&path).expect("readable");
-            fs::write(path, format!("earlier-{text}")).expect("written");
-            let boot = (BootRecord::read(dir.path()).expect("readable"), (0, 0));
-            let mut record = PositionRecord::default();
-            let after = find_incarnation(boot, &found, &mut record, (false, SyncMode::Always));
+            let boot = BootRecord::read(dir.path()).expect("readable");
+            let after = find_incarnation(boot.as_ref(), &found, (false, SyncMode::Always));
             assert_eq!(after != found.pool_id, has_deferred_syncs);
         }
     }

@@ -14,6 +14,7 @@ use std::{
     fs::File,
     io::{Read, Write},
     os::unix::fs::FileExt,
+    path::Path,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -80,7 +81,7 @@ impl SlotStream {
     pub(super) fn open(
         listeners: &LoopbackListeners,
         relay: &RelayFn,
-        dir: &str,
+        dir: &Path,
         slots: &SlotSet,
     ) -> Result<(File, Self), MigrationError> {
         let local_error = MigrationError::Loopback;

@@ -205,7 +205,7 @@ impl SlotMigrator {
     ) -> Result<(), MigrationError> {
         let (_, config) = self.shared.config();
         let (file, slot_stream) =
-            SlotStream::open(&self.listeners, &self.relay, &config.dir, slots)?;
+            SlotStream::open(&self.listeners, &self.relay, config.data_dir(), slots)?;
         open.slot_stream = Some(slot_stream);
         self.send_snapshot(&file, opened(&mut open.pipelines))?;
         // Connects now, so that clients do not wait for it during the freeze.

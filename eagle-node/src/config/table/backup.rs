@@ -28,12 +28,13 @@ pub(super) const BACKUP: &[DirectiveSpec] = &[
         "seconds for which the backup is kept, 0 for ever")
         .long("Keep what is needed to restore any time within so many seconds, and delete the \
                rest after each snapshot. 0 deletes nothing."),
-    fixed("restore-if-empty", ValueFormat::Flag, "no",
-        ConfigField::Flag(field!(backup.restores_if_empty)),
+    fixed("restore-if-empty", ValueFormat::Choice(&["auto", "yes", "no"]), "auto",
+        ConfigField::Choice(field!(backup.restore_if_empty)),
         "whether a deployment without data restores its backup")
-        .long("With 'yes', a node that starts with an empty folder restores the latest data of \
-               backup-url, unless a node of cluster-join has data. It waits while the store \
-               cannot be reached."),
+        .long("What a node does that starts with an empty folder, unless a node of cluster-join \
+               has data. 'yes' restores the latest data of backup-url, and waits while the store \
+               cannot be reached. 'no' starts empty. 'auto' starts only if the store has no backup \
+               yet."),
     fixed("restore-url", ValueFormat::Text, "", ConfigField::Text(field!(backup.restore_url)),
         "another backup for restore-if-empty, \"\" for none")
         .long("The backup that restore-if-empty uses if backup-url has none, such as that of \

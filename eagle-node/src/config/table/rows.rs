@@ -119,11 +119,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "group of the Unix socket")
         .long("The name or number of the group that owns the Unix socket. If it cannot be set, \
                the server warns."),
-    live("dir", ValueFormat::Text, ".", ConfigField::Text(field!(dir)),
+    live("dir", ValueFormat::Text, ".", ConfigField::Text(field!(working_dir)),
         "folder of the data").protected().needs_runtime()
         .long("The working directory. Pools, snapshots and relative paths of other directives are \
-               in it. CONFIG SET changes the directory for new files; open pools stay where they \
-               are."),
+               in it. CONFIG SET changes it only for snapshots and such paths; the pools and the \
+               server's other files stay where they are."),
     fixed("shards", ValueFormat::Integer(0, 1024), "0", ConfigField::U16(field!(shards)),
         "shards and their threads, 0 to choose by the machine")
         .long("The number of shards. Each has a part of the keys, and its own thread. 0 takes one \
@@ -164,8 +164,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("appendonly", ValueFormat::Flag, "yes", ConfigField::AppendOnly,
         "'no' means 'sync no', unless 'sync' is set")
         .long("For configurations of Redis: 'no' means 'sync no', unless 'sync' is set too. The \
-               pool is written in both cases. Only with 'save \"\"' too, and a 'dir' that is not \
-               writable, it means 'pool none'. With 'pool none' the only value is 'no'."),
+               pool is written in both cases. With 'save \"\"' too, it means 'pool none', unless \
+               the folder has pools or 'pool', 'pool-dirs' or 'tiering' asks for them. With 'pool none' the only value is 'no'."),
     fixed("pool-dirs", ValueFormat::Words, "", ConfigField::Words(field!(pool_dirs)),
         "folders for new pools, \"\" for 'dir'").protected()
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \

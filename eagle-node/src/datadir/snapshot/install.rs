@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   snapshots/dump.rdb                       the newest snapshot
-//!   dump.rdb                                 the same, where Redis has it: a hard link, or a copy
+//!   dump.rdb                                 the same, where Redis has it: a copy
 //!   appendonlydir/*.base.rdb                 the same, if that folder was imported (`aof`)
 //!   snapshots/dump-20260131T235959Z.rdb      older ones, up to `snapshot-keep`
 //!   dump-20260131T235959Z-unloaded-CRC.rdb   in either directory: a file that this node has
@@ -12,7 +12,7 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Read as _},
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -23,20 +23,22 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{aof, free_and_reserved_bytes};
 use crate::{
     config::Config,
+    datadir::{pools, run_record},
     file_ops::{self, directory_of, with_path},
     import::{
         known_files::{FileFingerprint, KnownFiles, is_foreign},
-        placed_snapshot::{self, SnapshotOrigin},
         source::{loadable_files, may_share_dir, redis_aof, snapshot_paths},
     },
     shared::snapshots::AofRewriteState,
 };
 
+const COPY_BYTES_PER_SYNC: u64 = 32 << 20;
+
 /// Makes a complete and synced file the newest snapshot.
 pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io::Result<()> {
     let ([newest, alias], mut known) = (snapshot_paths(config), KnownFiles::read(config));
     // The operator may have put back a snapshot that this node has once written.
-    if known.contains(&alias) && placed_snapshot::origin(config) != SnapshotOrigin::Unchanged
+    if known.contains(&alias) && run_record::replaced_snapshot(&alias).is_some()
         && let Err(error) = preserve(&alias)
         // A read-only `dir` keeps the file anyway.
         && !file_ops::is_read_only(&error)
@@ -57,8 +59,9 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     // A crash may leave the old or the new file under each name.
     record(Some(temp));
     eagle_pmem::reached!("snapshot_written");
+    // With `snapshot-dir .`, it may have replaced `dump.rdb` before it fails.
     rename_and_rotate(temp, &newest, config.snapshot_keep)
-        .inspect_err(|_| placed_snapshot::forget_snapshot())?;
+        .inspect_err(|_| run_record::note_own_snapshot(config))?;
     eagle_pmem::reached!("snapshot_renamed");
     // The snapshot is safe, so a read-only `dir` must not fail it, or prevent a shutdown.
     if (is_alias_known || !may_share_dir(config))
@@ -69,24 +72,27 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     }
     aof::update(&newest, config, aof);
     record(None);
-    placed_snapshot::record_own_snapshot(config);
+    run_record::note_own_snapshot(config);
     Ok(())
 }
 
 /// Installs the last snapshot of unlinked pools. It gets a name that no start loads if the operator
-/// is restoring another file, or if another node may continue.
+/// is restoring another file or other pools, or if another node may continue.
 pub(super) fn install_rescue(
     temp: &Path,
     config: &Config,
     aof: &AofRewriteState,
     has_successor: bool,
 ) -> io::Result<()> {
-    // A start might prefer an outdated AOF to the placed file.
-    let is_placed = placed_snapshot::is_placed_while_running(config) && redis_aof(config).is_none();
-    if !is_placed && !has_successor {
-        return install(temp, config, aof);
-    }
     let [newest, alias] = snapshot_paths(config);
+    // A start might prefer an outdated AOF to the placed file.
+    let is_placed = run_record::replaced_snapshot(&alias).is_some() && redis_aof(config).is_none();
+    let has_pools =
+        pools::find(config).is_ok_and(|found| found.len() == usize::from(config.shards));
+    if !is_placed && !has_pools && !has_successor {
+        install(temp, config, aof)?;
+        return run_record::record_rescue(config, &newest);
+    }
     let kept = preserved_path(&newest, "unloaded", temp)?;
     fs::rename(temp, &kept)?;
     tracing::warn!(
@@ -173,10 +179,14 @@ pub(super) fn update_alias(newest: &Path, alias: &Path, is_known: bool) -> io::R
     }
     preserve_unless_own(alias, is_known)?;
     let temp = alias_temp_path(alias);
-    // A leftover is a link to an older snapshot, which a copy would overwrite.
+    // A leftover may be a link to an older snapshot, which a copy would overwrite.
     let replace = || {
         file_ops::unlink(&temp)?;
-        link_or_copy(newest, &temp)?;
+        // A link only if no copy fits, because `cp` onto it would overwrite the snapshot too.
+        copy(newest, &temp).or_else(|_| {
+            file_ops::unlink(&temp)?;
+            fs::hard_link(newest, &temp)
+        })?;
         fs::rename(&temp, alias)
     };
     if let Err(error) = file_ops::retry(replace) {
@@ -206,7 +216,11 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     }
     let mut file = File::create(to)?;
     file_ops::copy_permissions(&metadata, &file)?;
-    io::copy(&mut File::open(from)?, &mut file)?;
+    let source = File::open(from)?;
+    // One long sync would delay those of the pools.
+    while io::copy(&mut (&source).take(COPY_BYTES_PER_SYNC), &mut file)? == COPY_BYTES_PER_SYNC {
+        file.sync_data()?;
+    }
     file.set_modified(metadata.modified()?)?;
     file.sync_all()
 }

@@ -28,7 +28,10 @@ use eagle_pmem::test_hooks::sizes;
 
 use super::{ReplicaLink, ReplicaState, ReplicationSource, spill::BacklogSpill};
 use crate::{
-    config::Config, os::allocator, shared::replication::replicas::SyncFormats, topology::NodeId,
+    config::{Config, PoolMode},
+    os::allocator,
+    shared::replication::replicas::SyncFormats,
+    topology::NodeId,
 };
 
 /// The default `repl-backlog-size`. Any other size is used unchanged.
@@ -195,8 +198,9 @@ impl ReplicationSource {
         let spillable = self.backlog.spill.as_ref().map_or(0, BacklogSpill::end_max);
         let needed = retained.min(unsent.max(affordable.min(spillable)));
         let drops_claimed = claimed.max(start) < self.backlog.start_after_trim(bytes, needed);
-        if self.backlog.spill.is_none() && (drops_claimed || unsent < affordable) {
-            self.backlog.spill = BacklogSpill::start(start, config.dir.clone().into()).ok();
+        let may_use_disk = !config.declines_persistence || config.pool != PoolMode::None;
+        if self.backlog.spill.is_none() && may_use_disk && (drops_claimed || unsent < affordable) {
+            self.backlog.spill = BacklogSpill::start(start, config.data_dir().to_owned()).ok();
         }
         self.backlog.trim(bytes, needed);
     }

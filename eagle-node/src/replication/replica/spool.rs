@@ -86,7 +86,7 @@ impl StreamSpool {
         let (stream, flag, shared) =
             (connection.stream.try_clone()?, stop_flag.clone(), shared.clone());
         // The file is unnamed, and disappears with the process.
-        let file = temp_file::create_in(&shared.config().1.dir)?;
+        let file = temp_file::create_in(shared.config().1.data_dir())?;
         let work = move || spool_to_file(stream, file, &flag, &shared, (applied, offset));
         let thread = spawn_named("spool", work)?;
         Ok(Self { thread: Some(thread), stop_flag })

@@ -26,7 +26,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
         .filter(|_| !config.logfile.is_empty())
         .map(|path| check_log_file(&path));
     // The other paths are relative to it. A problem with the directory is a separate finding.
-    let entered = env::set_current_dir(&config.dir);
+    let entered = env::set_current_dir(config.data_dir());
     let has_directory = entered.is_ok();
     // With persistence, the storage checks have already covered the directory.
     let directory = check_directory(config, entered).filter(|_| config.pool == PoolMode::None);
@@ -45,13 +45,13 @@ pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
 /// A finding if the working directory could not be entered, or is not writable.
 fn check_directory(config: &Config, entered: io::Result<()>) -> Option<DoctorFinding> {
     const CHECK: &str = "folder";
-    let dir = config.dir.clone().into();
+    let dir = config.data_dir().to_owned();
     let error = match entered {
         Err(error) => StartError::NoDirectory { dir, error },
         Ok(()) if is_writable(Path::new(".")) => return None,
         Ok(()) if needs_writable_directory(config) => StartError::NotWritable { dir },
         Ok(()) => {
-            let found = format!("'{}' is not writable: {READ_ONLY_DIRECTORY}", config.dir);
+            let found = format!("'{}' is not writable: {READ_ONLY_DIRECTORY}", dir.display());
             return Some(DoctorFinding::advice(CHECK, found, "nothing, if this is only a cache"));
         }
     };

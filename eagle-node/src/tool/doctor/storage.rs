@@ -15,7 +15,9 @@ use eagle_pmem::{PoolFile, PowerProtection, probe_dax, unsafe_shutdown_count};
 use super::DoctorFinding;
 use crate::{
     config::{Config, PoolMode},
-    datadir::{contents, pool_dirs, pools, search_indexes, shutdown_counts::ShutdownCounts},
+    datadir::{
+        contents, pool_dirs, pools, run_record, search_indexes, shutdown_counts::ShutdownCounts,
+    },
     file_ops,
     os::{cpus::CpuPlacement, device::BlockDevice, start_error::StartError},
     replication::replica::role_file::preview_role,
@@ -41,7 +43,7 @@ pub(super) fn check_directories(
     cpus: &CpuPlacement,
     shards: u16,
 ) -> Vec<DoctorFinding> {
-    let dir = Path::new(&config.dir);
+    let dir = config.data_dir();
     let is_dir = file_ops::is_dir(dir);
     if !matches!(is_dir, Ok(true)) {
         let error = is_dir.err().unwrap_or_else(|| io::ErrorKind::NotFound.into());
@@ -73,14 +75,15 @@ pub(super) fn check_directories(
 /// What a start would say about the files beside existing pools.
 pub(super) fn check_data(config: &Config) -> Vec<DoctorFinding> {
     const CHECK: &str = "data";
-    if !pools::find(config).is_ok_and(|pools| !pools.is_empty()) {
+    let has_record = file_ops::exists(&config.data_dir().join(run_record::FILE_NAME));
+    if !pools::find(config).is_ok_and(|pools| !pools.is_empty() || matches!(has_record, Ok(true))) {
         // A folder that cannot be read has its own finding.
         return Vec::new();
     }
     let mut config = config.clone();
     let plan = preview_role(&mut config)
         .map_err(|error| StartError::Pools(error.to_string()))
-        .and_then(|()| contents::inspect(&config));
+        .and_then(|()| contents::preview(&config));
     let plan = match plan {
         Ok(plan) => plan,
         // This is not conclusive, because a running server may be changing the files.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use syn::visit::{self, Visit};
 
-use super::{assert_none, sources};
+use super::{assert_none, product_sources, sources};
 
 /// The modules of a crate by level, lowest first. No module imports one from a higher level; those
 /// of one level may import each other. A submodule that is not listed has the level of its parent.
@@ -18,6 +18,7 @@ const NODE_LAYERS: Layers = Layers {
     dir: "eagle-node/src/",
     levels: &[
         &["origin", "spares", "file_ops"],
+        &["last_run"],
         &["scheduling"],
         &["os::allocator::block_cache"],
         &["script"],
@@ -264,4 +265,12 @@ fn an_upward_import_is_found_however_it_is_written() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn only_one_module_tells_files_from_their_copies() {
+    // A second comparison of such times would be a second verdict on the last run.
+    let compares = |text: &str| [".ctime(", ".created("].iter().any(|call| text.contains(call));
+    let files = product_sources().into_iter().filter(|(_, text)| compares(text));
+    assert_eq!(Vec::from_iter(files.map(|(path, _)| path)), ["eagle-node/src/last_run.rs"]);
 }

@@ -28,7 +28,7 @@ fn events(admin: SocketAddr, kind: &str) -> Vec<String> {
 fn restart(mut server: ServerProcess, signal: &str, admin: SocketAddr) -> ServerProcess {
     server.signal(signal);
     server.wait(TIMEOUT).expect("it ends");
-    let options = ["--admin-port", &admin.port().to_string()];
+    let options = ["--admin-port", &admin.port().to_string(), "--appendonly", "yes"];
     ServerProcess::start_in(&eagledb_path(), &server.dir_handle(), &options)
 }
 
@@ -63,7 +63,7 @@ fn the_backup_its_age_and_its_failure_are_shown() {
     let store = tempfile::tempdir().expect("a folder");
     let url = format!("file://{}", store.path().display());
     for (state, field) in [("ok", "age_s"), ("foreign", "error")] {
-        let (server, admin) = node(&["--backup-url", &url]);
+        let (server, admin) = node(&["--backup-url", &url, "--restore-if-empty", "no"]);
         RawClient::connect(server.address()).call(&["SET", "key", "value"]);
         wait_until(state, || {
             let backup = &get_json(admin, "/health")["backup"];

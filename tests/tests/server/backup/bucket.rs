@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use eagle_tests::{oracles, ports::free_ports, wait::wait_until};
+use eagle_tests::{oracles, ports::free_ports, process::ServerProcess, wait::wait_until};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -119,7 +119,7 @@ fn a_bucket_loses_nothing_through_a_hang_and_crashes() {
     assert_eq!(store.lines("list", &[]).len(), 2);
     points.iter().for_each(|point| store.assert_restores(point));
 
-    store.start(&new_dir(), "", "foreign");
+    store.start(&new_dir(), "--restore-if-empty no", "foreign");
     let refused =
         bucket_at(port, &[("AWS_SECRET_ACCESS_KEY", "wrong")]).start(&new_dir(), "", "failing");
     assert!(backup_info(refused.address(), "last_error").contains("SignatureDoesNotMatch"));
@@ -153,9 +153,14 @@ fn credentials_appear_in_no_log_and_no_reply() {
         (("AWS_ENDPOINT_URL", &with_password), "AWS_ENDPOINT_URL is malformed"),
     ] {
         let store = bucket_at(port, &[change]);
-        let server = store.start(&new_dir(), "--loglevel debug", "failing");
+        let refused = new_dir();
+        assert!(store.launch(&refused, "", ServerProcess::start_at).is_none());
+        let refusal = std::fs::read_to_string(refused.path().join("log")).expect("a log");
+        let server = store.start(&new_dir(), "--loglevel debug --restore-if-empty no", "failing");
         assert!(server.wait_for_log(reason));
-        for shown in [server.log(), call(server.address(), "INFO"), store.tool("verify", &[]).1] {
+        for shown in
+            [refusal, server.log(), call(server.address(), "INFO"), store.tool("verify", &[]).1]
+        {
             let has_secret =
                 [KEY, SECRET, "test-token"].iter().any(|secret| shown.contains(secret));
             assert!(shown.contains(reason) && !has_secret, "{shown}");

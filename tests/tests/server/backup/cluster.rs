@@ -180,7 +180,7 @@ fn a_whole_cluster_is_restored_with_an_open_slot_and_its_users() {
     assert_has_keys(&nodes);
     drop(nodes);
 
-    let live = form_cluster(&options, "foreign");
+    let live = form_cluster(&format!("{options} --restore-if-empty no"), "foreign");
     store.lines("restore", &["--into", &live[1].address().to_string()]);
     assert_has_keys(&live);
 
@@ -217,7 +217,7 @@ fn a_server_that_replaces_a_cluster_has_the_latest_data() {
     for node in form_cluster(&format!("--backup-url {}", store.url), "ok") {
         stop(node, "TERM");
     }
-    let server = store.start(&new_dir(), "", "foreign");
+    let server = store.start(&new_dir(), "--restore-if-empty no", "foreign");
     store.transfer_to(server.address());
     run(server.address(), "SET a new");
     stop(server, "TERM");

@@ -128,11 +128,16 @@ fn a_clock_that_is_set_back_begins_a_new_timeline() {
 
 #[test]
 fn only_a_replica_takes_over_a_used_url() {
-    // An empty server serves, but changes nothing in the store. It may once it has replicated.
+    // An empty server starts only on request, and changes nothing in the store. It may once it has
+    // replicated.
     let store = TestStore::new();
     let primary = store.start(&new_dir(), "", "ok");
     run(primary.address(), "SET a 1");
-    let other = store.start(&new_dir(), "", "foreign");
+    for is_reachable in [false, true] {
+        store.set_reachable(is_reachable);
+        assert!(store.launch(&new_dir(), "", ServerProcess::start_at).is_none());
+    }
+    let other = store.start(&new_dir(), "--restore-if-empty no", "foreign");
     run(other.address(), "SET foreign 1");
     assert!(backup_info(other.address(), "last_error").contains("choose a new URL"));
     for line in ["CONFIG SET backup-url /elsewhere", "CONFIG SET backup-retention 1"] {

@@ -50,7 +50,7 @@ fn inject(
     primary: ServerProcess,
 ) -> ServerProcess {
     let run_foreign = |dir: &Arc<TempDir>| {
-        let server = store.start(dir, "--backup-retention 1", "foreign");
+        let server = store.start(dir, "--backup-retention 1 --restore-if-empty no", "foreign");
         run(server.address(), "FLUSHALL");
         store.start(&stop(server, "TERM"), "", "foreign");
     };

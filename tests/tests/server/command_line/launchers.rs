@@ -33,9 +33,8 @@ impl Drop for DaemonGuard {
 fn launch(dir: &Path, port: u16) -> Output {
     let options = "--daemonize yes --pidfile pid --bind 127.0.0.1 --admin-port 0 --shards 2 --port";
     let mut command = Command::new(eagledb_path());
-    for name in ["NOTIFY_SOCKET", "UPSTART_JOB", "SUPERVISOR_ENABLED"] {
-        command.env_remove(name);
-    }
+    // A script inherits these from its supervisor.
+    command.envs(["NOTIFY_SOCKET", "UPSTART_JOB", "SUPERVISOR_ENABLED"].map(|name| (name, "/no")));
     command
         .args(options.split(' '))
         .arg(port.to_string())
@@ -68,11 +67,13 @@ fn launch_directives_that_cannot_apply_only_warn() {
         ServerProcess::eagledb_with(&[("EAGLE_CONF_DAEMONIZE", "yes")], &["--pidfile", "pid"]);
     let path = first.dir().join("pid");
     let options = "--daemonize yes --supervised upstart --unixsocket s --unixsocketgroup no:such \
-                   --save --appendonly no --pidfile";
+                   --save --appendonly no --pool file --pidfile";
     let options: Vec<&str> = options.split(' ').chain(path.to_str()).collect();
     let second = ServerProcess::eagledb_with(&[("UPSTART_JOB", "")], &options);
     assert!(first.wait_for_log("only the flag"));
-    for warning in ["has a supervisor", "no:such", "names the running server", "set 'pool none'"] {
+    for warning in
+        ["has a supervisor", "no:such", "names the running server", "written to the pools"]
+    {
         assert!(second.wait_for_log(warning), "{warning}");
     }
     assert_eq!(read_pid(&path), Some(first.pid()));

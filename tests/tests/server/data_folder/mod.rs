@@ -167,6 +167,18 @@ fn servers_without_pools_can_share_a_folder() {
 }
 
 #[test]
+fn a_server_without_persistence_leaves_its_folder_empty() {
+    // The folder has only the log that the test keeps there.
+    let folder = new_folder();
+    for _ in 0..2 {
+        let server = start(&folder, &["--pool", "auto", "--save", "", "--appendonly", "no"]);
+        assert_eq!(call(&server, "INCR starts"), "1");
+        stop(server);
+        assert_eq!(files_in(folder.path(), "").len(), 1);
+    }
+}
+
+#[test]
 fn a_download_has_all_writes_before_its_request() {
     // An earlier download is stalled, so its snapshot is still at hand.
     let server = ServerProcess::eagledb(&["--pool", "none", "--rdbcompression", "no"]);
@@ -298,6 +310,7 @@ fn a_failed_start_without_the_pools_never_costs_their_data() {
         assert!(!has_snapshot || call(&server, "SAVE") == "OK");
         assert_eq!(call(&server, "MSET a 1 b 2 c 3"), "OK");
         stop(server);
+        fs::remove_file(folder.path().join("eagle.pools")).expect("a record");
         let script = "ulimit -f 8; exec \"$0\" --bind 127.0.0.1 --admin-port 0 --port $1 --dir .";
         let mut failing = Command::new("sh");
         failing.args(["-c", script]).arg(eagledb_path()).arg(free_port().to_string());
@@ -324,6 +337,7 @@ fn files_that_a_mistaken_start_would_replace_are_kept() {
     load_function(&server, "one");
     stop(server);
     let functions = files_in(folder.path(), "eagle.functions");
+    fs::remove_file(folder.path().join("eagle.pools")).expect("a record");
     stop(start(&folder, &["--pool-dirs", mount_point.path().to_str().expect("text")]));
     assert!(files_in(folder.path(), "-unloaded-").contains(&functions[0]));
 }

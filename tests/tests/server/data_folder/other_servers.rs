@@ -11,7 +11,7 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-use super::{call, check, copy_files, files_in, new_folder, start, table::snapshot};
+use super::{call, check, copy_files, files_in, new_folder, shell, start, stop, table::snapshot};
 
 /// A type or an opcode, followed by short strings. `#N` is the number N.
 pub(super) fn item(kind: u8, words: &str) -> Vec<u8> {
@@ -181,6 +181,28 @@ fn imported_append_only_files_stay_current() {
         fs::write(last, encode(&[b"SET", b"source", b"added"])).expect("a file");
         assert!(!rewrite_aof(&server));
         assert_eq!(copied_value(), "added");
+    }
+}
+
+#[test]
+fn each_stop_updates_the_files_of_redis_while_its_originals_exist() {
+    // So Redis finds all writes when it returns. NOSAVE, and deleting the originals, prevent that.
+    let folder = folder_with("REDIS0009", &[item(0, "stop none")]);
+    for (how, saved) in [("TERM", "TERM"), ("NOW", "NOW"), ("NOSAVE", "NOW"), ("deleted", "NOW")] {
+        let mut server = start(&folder, &[]);
+        call(&server, &format!("SET stop {how}"));
+        if how == "deleted" {
+            shell(folder.path(), "rm dump-*-imported-*", folder.path());
+        }
+        if how.starts_with("NO") {
+            RawClient::connect(server.address()).send(&[b"SHUTDOWN", how.as_bytes()]);
+            assert!(server.wait(TIMEOUT).expect("it ends").success());
+        } else {
+            stop(server);
+        }
+        let copy = new_folder();
+        copy_files(folder.path(), "dump.rdb", copy.path());
+        assert_eq!(call(&start(&copy, &["--pool", "none"]), "GET stop"), saved);
     }
 }
 

@@ -1,5 +1,5 @@
 //! Mixes writes, stops and crashes with what operators do to a data folder. No start may import a
-//! file that nobody has put there, and none may lose the only copy of a write.
+//! file that nobody has put there, ignore one that somebody has, or lose the only copy of a write.
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
@@ -12,7 +12,7 @@ use eagle_tests::{
 use fastrand::Rng;
 use tempfile::{NamedTempFile, TempDir};
 
-use super::{call, contains, files_in, load_function, new_folder, shell, start, stop};
+use super::{call, check, contains, load_function, new_folder, shell, stop, try_start};
 
 const SEEDS: u64 = 10;
 const STARTS: usize = 12;
@@ -33,9 +33,10 @@ struct FolderModel {
     keys: BTreeSet<String>,
     snapshots: Vec<SavedCopy>,
     archives: Vec<SavedCopy>,
-    /// The last file that was put there and not loaded.
-    unloaded: Option<Vec<u8>>,
-    expects_warning: bool,
+    /// The keys of a file that was put there, which the next start must import or refuse.
+    placed: Option<BTreeSet<String>>,
+    /// It must not refuse.
+    expects_import: bool,
     /// The kinds of rare events so far, of all seeds.
     events: BTreeSet<String>,
 }
@@ -81,18 +82,19 @@ impl FolderModel {
                 let scripts =
                     [r#"cp -p "$0"/dump.rdb upload; mv upload dump.rdb"#, r#"cp "$0"/dump.rdb ."#];
                 let script = scripts[self.rng.usize(..2)];
-                self.run_script(script, &copy);
-                self.expects_warning = !(is_clean_stop && self.keys.is_empty());
-                self.unloaded = files_in(copy.path(), "").pop().filter(|_| self.expects_warning);
-                if !self.expects_warning {
-                    self.keys = keys;
+                // After a crash, nothing shows that a file was replaced by an identical one.
+                let read = |dir: &Path| fs::read(dir.join("dump.rdb")).ok();
+                if is_clean_stop || read(self.folder.path()) != read(copy.path()) {
+                    self.run_script(script, &copy);
+                    self.placed = Some(keys);
+                    self.expects_import = is_clean_stop && self.keys.is_empty();
                 }
             }
             (3..5, _, Some((copy, keys))) => {
                 let script =
                     [r#"tar -cC "$0" . | tar -x"#, r#"cp -a "$0"/. ."#][self.rng.usize(..2)];
                 self.run_script(script, &copy);
-                (self.keys, self.unloaded) = (keys, None);
+                self.keys = keys;
             }
             (5, ..) => {
                 let script = [r#"cp -a . "$0""#, r#"cp -r . "$0""#][self.rng.usize(..2)];
@@ -126,20 +128,31 @@ impl FolderModel {
         ServerProcess::start_in(&eagledb_path(), &self.folder, &options)
     }
 
+    /// Follows either advice of a start that refuses the file.
+    fn settle_placed_file(&mut self) {
+        let Some(keys) = self.placed.take() else { return };
+        if self.expects_import {
+            return self.keys = keys;
+        }
+        let options = Vec::from_iter(self.pool_dirs.iter().flat_map(|dirs| ["--pool-dirs", dirs]));
+        let (code, report) = check(self.folder.path(), &options);
+        assert!(code == 2 && contains(report.as_bytes(), "dump.rdb' was put here"), "{report}");
+        if self.rng.bool() {
+            self.run_script("rm dump.rdb", &self.folder);
+        } else {
+            self.run_script(&format!("{DELETE_POOLS} eagle.pools; touch dump.rdb"), &self.folder);
+            self.keys = keys;
+        }
+    }
+
     fn run_server(&mut self) {
-        let log = self.folder.path().join("log");
-        fs::write(&log, "").expect("a file");
         let file = NamedTempFile::new().expect("a configuration file");
+        self.settle_placed_file();
         let server = self.start_server(file.path());
         assert_eq!(["FUNCTION LIST", "FT._LIST"].map(|line| call(&server, line)), ["Array([])"; 2]);
         assert_eq!(call(&server, "DBSIZE"), self.keys.len().to_string());
         self.keys.iter().for_each(|key| assert_eq!(call(&server, &format!("GET {key}")), *key));
-        if std::mem::take(&mut self.expects_warning) {
-            assert!(server.wait_for_log("Ready to accept"));
-            assert!(contains(&fs::read(log).expect("a log"), "dump.rdb' is not loaded"));
-        }
         self.run_commands(&server);
-        assert!(self.unloaded.iter().all(|file| files_in(server.dir(), ".rdb").contains(file)));
         match (self.rng.u8(..16), self.snapshots.last().cloned()) {
             (0..3, _) => self.stop_after_deletion(server),
             (3, Some(snapshot)) => self.replace_pools(server, snapshot),
@@ -167,7 +180,6 @@ impl FolderModel {
     fn stop_after_deletion(&mut self, mut server: ServerProcess) {
         let script = ["rm -rf ./*", DELETE_POOLS][self.rng.usize(..2)];
         self.run_script(script, &self.folder);
-        self.unloaded.take_if(|_| script != DELETE_POOLS);
         let line = STOPS[self.rng.usize(..STOPS.len())];
         self.record_event(line);
         if line == "SIGTERM" {
@@ -188,18 +200,13 @@ impl FolderModel {
             &format!(r#"{DELETE_POOLS} snapshots/dump.rdb; cp "$0"/dump.rdb ."#),
             &copy,
         );
-        (self.keys, self.unloaded) = (keys, None);
+        self.keys = keys;
     }
 
-    /// The snapshot of that run is the only copy of its write.
     fn run_without_pools(&mut self, server: ServerProcess) {
         self.record_event("pool none");
         stop(server);
-        let server = start(&self.folder, &["--pool", "none"]);
-        assert_eq!([call(&server, "SET other 1"), call(&server, "SAVE")], ["OK"; 2]);
-        stop(server);
-        self.unloaded = Some(fs::read(self.folder.path().join("dump.rdb")).expect("a snapshot"));
-        self.expects_warning = true;
+        assert!(try_start(&self.folder, &["--pool", "none"]).is_none());
     }
 
     /// The configuration file must still lead to the pools, and those must have the later writes.
@@ -233,8 +240,8 @@ fn each_start_serves_what_the_operator_has_put_there() {
             keys: BTreeSet::new(),
             snapshots: Vec::new(),
             archives: Vec::new(),
-            unloaded: None,
-            expects_warning: false,
+            placed: None,
+            expects_import: false,
             events,
         };
         (0..STARTS).for_each(|_| model.run_server());

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::{
     call, check, contains, copy_files, files_in, load_function, new_folder, shell, start, stop,
-    table::snapshot,
+    table::snapshot, try_start,
 };
 
 const PUT_BACK: &str = "cp -p dump.rdb upload; mv upload dump.rdb";
@@ -32,37 +32,91 @@ fn flushed_server() -> (Arc<TempDir>, ServerProcess) {
 }
 
 #[test]
-fn a_snapshot_that_is_not_imported_is_named_and_kept() {
-    // The pools have no keys in any of these cases.
-    for case in ["function", "index", "replica", "before the stop", "in place", "damaged", "used"] {
+fn a_snapshot_that_is_not_imported_stops_each_start() {
+    // In the last two cases, another run has used the folder without a record.
+    for case in ["key", "function", "index", "crash", "in place", "damaged", "0.4.0", "full disk"] {
         let ((folder, server), port) = (flushed_server(), free_port().to_string());
         match case {
+            "key" => assert_eq!(call(&server, "SET key value"), "OK"),
             "function" => load_function(&server, "one"),
             "index" => assert_eq!(call(&server, "FT.CREATE index SCHEMA name TEXT"), "OK"),
-            "replica" => assert_eq!(call(&server, &format!("REPLICAOF 127.0.0.1 {port}")), "OK"),
-            "before the stop" => run_in(&folder, PUT_BACK),
             _ => {}
         }
-        stop(server);
+        if case == "crash" {
+            drop(server)
+        } else {
+            stop(server)
+        }
+        let other = "printf x >>dump.rdb";
         match case {
-            "before the stop" => {}
-            "used" => run_in(&folder, &format!("{PUT_BACK}; sleep 0.02; touch eagle.pools")),
+            "crash" => run_in(&folder, other),
             "in place" => run_in(&folder, "cp -p dump.rdb upload; cp -p upload dump.rdb"),
             "damaged" => run_in(&folder, "head -c -2000 dump.rdb >upload; mv upload dump.rdb"),
+            "0.4.0" => run_in(&folder, &format!("{other}; sed -i 's/ {{.*//' eagle.pools")),
+            "full disk" => run_in(&folder, &format!("{other}; echo 1 >eagle.lock")),
             _ => run_in(&folder, PUT_BACK),
         }
         let (dir, path) = (folder.path().to_str().expect("text"), folder.path().join("dump.rdb"));
-        let warning = format!("'{}' is not loaded", path.display());
         let (code, report) = check(folder.path(), &[]);
-        assert!(code == 0 && report.contains(&warning), "{case}: {report}");
-        let (file, server) = (fs::read(&path).expect("a snapshot"), start(&folder, &[]));
-        assert_eq!(call(&server, "DBSIZE"), "0", "{case}");
-        assert!(server.wait_for_log(&warning), "{case}");
+        assert!(code == 2 && report.contains(path.to_str().expect("text")), "{case}: {report}");
         let (_, report) =
             run_eagledb(&["doctor", "--bind", "127.0.0.1", "--port", &port, "--dir", dir]);
-        assert!(report.contains(&format!("--load-snapshot '{}'", path.display())), "{report}");
-        assert_eq!([call(&server, "SAVE"), call(&server, "SAVE")], ["OK"; 2]);
-        assert!(files_in(folder.path(), "-unloaded-") == [file], "{case}");
+        assert!(report.contains(path.to_str().expect("text")), "{case}: {report}");
+        assert!((0..2).all(|_| try_start(&folder, &[]).is_none()), "{case}");
+        run_in(&folder, "rm dump.rdb");
+        assert_eq!(call(&start(&folder, &[]), "DBSIZE"), if case == "key" { "1" } else { "0" });
+    }
+}
+
+#[test]
+fn a_replica_keeps_a_snapshot_that_was_put_back() {
+    // Nor does that file stop a start after the promotion.
+    let ((folder, server), port) = (flushed_server(), free_port().to_string());
+    assert_eq!(call(&server, &format!("REPLICAOF 127.0.0.1 {port}")), "OK");
+    stop(server);
+    run_in(&folder, PUT_BACK);
+    let (file, server) = (files_in(&folder.path().join("snapshots"), ""), start(&folder, &[]));
+    assert!(server.wait_for_log("dump.rdb' is not loaded"));
+    assert_eq!(call(&server, "REPLICAOF NO ONE"), "OK");
+    drop(server);
+    let server = start(&folder, &[]);
+    assert_eq!([call(&server, "DBSIZE"), call(&server, "SAVE")], ["0", "OK"]);
+    assert!(files_in(folder.path(), "-unloaded-") == file);
+}
+
+#[test]
+fn load_snapshot_may_stay_in_a_configuration() {
+    // The server's own snapshots replace one of the files. Other contents stop the start.
+    for name in ["dump.rdb", "other.rdb"] {
+        let (folder, options) = (new_folder(), ["--load-snapshot", name]);
+        fs::write(folder.path().join(name), snapshot("first")).expect("a file");
+        for count in ["1", "2", "3"] {
+            let server = start(&folder, &options);
+            assert_eq!([call(&server, "INCR starts"), call(&server, "SAVE")], [count, "OK"]);
+        }
+        fs::write(folder.path().join(name), snapshot("second")).expect("a file");
+        assert!(try_start(&folder, &options).is_none());
+    }
+}
+
+#[test]
+fn cp_onto_the_snapshot_in_dir_leaves_the_newest_snapshot() {
+    // It overwrites the file in place.
+    let (folder, _server) = flushed_server();
+    run_in(&folder, "cp snapshots/dump.rdb own; echo x >dump.rdb; cmp own snapshots/dump.rdb");
+}
+
+#[test]
+fn the_marker_of_another_run_drops_no_index() {
+    // An older release leaves it in place, and so does an archive that is unpacked.
+    let folder = new_folder();
+    let server = start(&folder, &[]);
+    assert_eq!(call(&server, "FT.CREATE index SCHEMA name TEXT"), "OK");
+    let indexes = call(&server, "FT._LIST");
+    drop(server);
+    for marker in ["", "12345"] {
+        fs::write(folder.path().join("eagle.flushing"), marker).expect("a file");
+        assert_eq!(call(&start(&folder, &[]), "FT._LIST"), indexes);
     }
 }
 
@@ -157,16 +211,7 @@ fn a_restore_under_a_running_server_loses_neither_state() {
     stop(server);
     let server = start(&folder, &[]);
     assert_eq!([call(&server, "GET key"), call(&server, "SAVE")], ["monday", "OK"]);
-    assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
-}
-
-#[test]
-fn an_interrupted_import_of_a_damaged_snapshot_does_not_stop_the_start() {
-    // The retry is as optional as the first attempt.
-    let (folder, server) = flushed_server();
-    stop(server);
-    run_in(&folder, "truncate -s -2000 dump.rdb; printf ./dump.rdb >eagle.importing");
-    assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "0");
+    assert!(contains(&files_in(&folder.path().join("snapshots"), "-unloaded-").concat(), "friday"));
 }
 
 #[test]
@@ -247,17 +292,15 @@ fn a_resharding_keeps_the_pools_in_a_folder_with_two_paths() {
 }
 
 #[test]
-fn the_snapshot_of_a_run_without_pools_survives_their_return() {
-    // It is the only copy of that run's writes.
-    let (folder, server) = flushed_server();
+fn the_data_of_deleted_pools_is_found_in_another_directory() {
+    // The stop saves it there.
+    let (folder, other) = (new_folder(), new_folder());
+    let server = start(&folder, &["--enable-protected-configs", "yes"]);
+    let set_dir = format!("CONFIG SET dir {}", other.path().display());
+    assert_eq!([call(&server, "SET key friday"), call(&server, &set_dir)], ["OK"; 2]);
+    run_in(&folder, "rm shard-*");
     stop(server);
-    let server = start(&folder, &["--pool", "none"]);
-    assert_eq!([call(&server, "SET key friday"), call(&server, "SAVE")], ["OK"; 2]);
-    stop(server);
-    let server = start(&folder, &[]);
-    assert!(server.wait_for_log("dump.rdb' is not loaded"));
-    assert_eq!(call(&server, "SAVE"), "OK");
-    assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
+    assert_eq!(call(&start(&folder, &[]), "GET key"), "friday");
 }
 
 #[test]
@@ -268,7 +311,7 @@ fn a_copy_does_not_finish_the_resharding_of_its_original() {
     stop(start(&folder, &options));
     run_in(&folder, r#"printf '+%s\n' "$0"/*/shard-00.pool "$0"/*/shard-01.pool >eagle.dealt"#);
     copy_files(folder.path(), "a b eagle.*", copy.path());
-    assert!(super::try_start(&copy, &options).is_none());
+    assert!(try_start(&copy, &options).is_none());
     assert_eq!(files_in(copy.path(), "eagle.dealt").len(), 1);
 }
 
@@ -311,7 +354,10 @@ fn a_forced_shutdown_right_after_a_deletion_attempts_a_snapshot() {
         client.send(&[b"SHUTDOWN", b"FORCE"]);
         assert!(server.wait(TIMEOUT).expect("it ends").success());
         assert_eq!(server.log().contains("The shutdown is forced"), keys == "0");
-        run_in(&folder, "rm -rf snapshots");
+        if keys == "0" {
+            assert!(try_start(&folder, &[]).is_none());
+            run_in(&folder, "rm snapshots eagle.pools");
+        }
         assert_eq!(call(&start(&folder, &[]), "DBSIZE"), keys);
     }
 }
@@ -319,7 +365,7 @@ fn a_forced_shutdown_right_after_a_deletion_attempts_a_snapshot() {
 #[test]
 fn an_import_into_new_pools_has_only_the_definitions_of_its_snapshot() {
     // The later ones are kept in files that no start loads.
-    for script in ["rm shard-*", "rm *.pool*"] {
+    for script in ["rm shard-*", "rm *.pool eagle.pools"] {
         let folder = new_folder();
         let server = start(&folder, &[]);
         let define = |name: &str| {
@@ -333,7 +379,7 @@ fn an_import_into_new_pools_has_only_the_definitions_of_its_snapshot() {
         assert_eq!(call(&server, "SAVE"), "OK");
         define("friday");
         stop(server);
-        run_in(&folder, script);
+        run_in(&folder, &format!("{script}; {PUT_BACK}"));
         assert_eq!(list(&start(&folder, &[])), saved);
         assert_eq!(files_in(folder.path(), "eagle-").len(), 2);
     }

@@ -1,5 +1,5 @@
-//! Walks the manual's table "What a start loads". Each row's folder is built from the words of its
-//! first column, and `check` and a real start must both do what the other columns say.
+//! Walks a table of folders. Each is built from the words of its row's first column, oldest first,
+//! and `check` and a real start must both do what the other columns say.
 
 use std::{
     fs::{self, File},
@@ -12,9 +12,60 @@ use std::{
 use eagle_tests::{ports::free_port, raw_client::encode};
 use tempfile::TempDir;
 
-use super::{call, check, copy_files, files_in, new_folder, start, stop, truncate, try_start};
+use super::{
+    call, check, copy_files, files_in, new_folder, shell, start, stop, truncate, try_start,
+};
 
-const MANUAL: &str = include_str!("../../../../deploy/manual/backup.md");
+/// The contents of a folder, the options, what the server loads, and the file that it warns about.
+const ROWS: &str = "\
+| nothing | | nothing | |
+| pools, their snapshot | | pools | |
+| pools, their record, their snapshot | | pools | |
+| pools, dump.rdb | | pools | dump.rdb |
+| pools, their record, dump.rdb | | refuses to start | |
+| pools, their record, dump.rdb | --appendonly no | refuses to start | |
+| pools, their record, dump.rdb | --appendonly yes | pools | dump.rdb |
+| pools, their record, dump.rdb | --replicaof HOST PORT | pools | dump.rdb |
+| pools, their record, appendonlydir | | refuses to start | |
+| pools, their record, appendonlydir | --appendonly no | pools | appendonlydir |
+| pools, their record, other.rdb | --load-snapshot other.rdb | refuses to start | |
+| pools, the record of 0.4.0, other.rdb | --load-snapshot other.rdb | pools | other.rdb |
+| pools, the record of 0.4.0, their snapshot | | pools | |
+| pools, the record of 0.4.0, dump.rdb | | refuses to start | |
+| pools | --pool none | refuses to start | |
+| pools | --save --appendonly no | pools | |
+| their record | | refuses to start | |
+| their record | --pool none | refuses to start | |
+| their record | --save --appendonly no | refuses to start | |
+| their record | --replicaof HOST PORT | nothing | |
+| their record, their snapshot | | refuses to start | |
+| their record, dump.rdb | | dump.rdb | |
+| their record, other.rdb | --load-snapshot other.rdb | other.rdb | |
+| pools, one of them missing | | refuses to start | |
+| pools, one of them older | | refuses to start | |
+| pools, one of them truncated | | refuses to start | |
+| pools, damaged eagle.functions | | refuses to start | |
+| dump.rdb | | dump.rdb | |
+| snapshots/dump.rdb | | snapshots/dump.rdb | |
+| snapshots/dump.rdb | --pool none | snapshots/dump.rdb | |
+| snapshots/dump.rdb, dump.rdb | | dump.rdb | snapshots/dump.rdb |
+| dump.rdb, snapshots/dump.rdb | | refuses to start | |
+| appendonlydir | | appendonlydir | |
+| appendonlydir | --appendonly no | nothing | appendonlydir |
+| appendonlydir, dump.rdb | | refuses to start | |
+| appendonlydir, dump.rdb | --snapshot-dir . | refuses to start | |
+| appendonlydir, dump.rdb | --appendonly yes | appendonlydir | dump.rdb |
+| appendonlydir, snapshots/dump.rdb | --appendonly yes | snapshots/dump.rdb | appendonlydir |
+| appendonlydir, no manifest in it | | refuses to start | |
+| unreadable appendonlydir | | refuses to start | |
+| dump.rdb, damaged snapshots/dump.rdb | | refuses to start | |
+| other.rdb | | nothing | other.rdb |
+| dump-summary.dfs | | nothing | dump-summary.dfs |
+| dump-summary.dfs | --load-snapshot dump-summary.dfs | refuses to start | |
+| other.rdb, dump.rdb | --load-snapshot other.rdb | other.rdb | dump.rdb |
+| dump.rdb | --replicaof HOST PORT | nothing | dump.rdb |
+| other.rdb, its unfinished import | | other.rdb | |
+| damaged other.rdb, its unfinished import, dump.rdb | --load-snapshot dump.rdb | dump.rdb | |";
 const MANIFEST: &str = "appendonlydir/appendonly.aof.manifest";
 
 /// An RDB file without a checksum, in which the key `source` has this value.
@@ -43,7 +94,10 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
     };
     match item {
         "nothing" => {}
-        "eagle.pools without its pools" => copy_files(newer.path(), "eagle.pools", dir),
+        "their record" => copy_files(newer.path(), "eagle.pools", dir),
+        "the record of 0.4.0" => {
+            shell(newer.path(), r#"cut -d ' ' -f 1,2 eagle.pools >"$0"/eagle.pools"#, dir);
+        }
         "pools" => copy_files(newer.path(), "*.pool", dir),
         "their snapshot" => copy_files(newer.path(), "snapshots dump.rdb *.known", dir),
         "one of them missing" => fs::remove_file(dir.join("shard-01.pool")).expect("a pool"),
@@ -72,8 +126,8 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
 
 /// Asserts that an output warns about exactly this file, or about none.
 fn assert_warns(output: &str, dir: &Path, about: &str, row: &str) {
-    let is_warning = |line: &&str| line.contains("is not loaded") || line.contains("has pools");
-    let name = format!("{}/{}", dir.display(), if about == "pools" { "shard-00" } else { about });
+    let is_warning = |line: &&str| line.contains("is not loaded");
+    let name = format!("{}/{about}", dir.display());
     let warnings: Vec<&str> = output.lines().filter(is_warning).collect();
     assert_eq!(warnings.len(), usize::from(!about.is_empty()), "{row}\n{output}");
     let names_it = |line: &&str| line.split("is not loaded").take(1).any(|it| it.contains(&name));
@@ -81,7 +135,7 @@ fn assert_warns(output: &str, dir: &Path, about: &str, row: &str) {
 }
 
 fn walk_row(row: &str, backups: &[Arc<TempDir>; 2]) {
-    let row = &row.replace('`', "").replace("HOST PORT", &format!("127.0.0.1 {}", free_port()));
+    let row = &row.replace("HOST PORT", &format!("127.0.0.1 {}", free_port()));
     let cells: Vec<&str> = row.split('|').map(str::trim).collect();
     let ["", contents, options, loaded, warned, ""] = cells[..] else { panic!("{row}") };
     let (folder, options) = (new_folder(), options.split_whitespace().collect::<Vec<_>>());
@@ -112,13 +166,9 @@ fn walk_row(row: &str, backups: &[Arc<TempDir>; 2]) {
 }
 
 #[test]
-fn check_and_the_start_do_what_the_manual_says() {
+fn check_and_the_start_agree_on_each_folder() {
     // Both give the same reasons and warnings, and later snapshots keep each file that was not
     // loaded.
-    let (_, section) = MANUAL.split_once("## What a start loads").expect("the section");
-    let lines = section.lines().skip_while(|line| !line.starts_with("| ---")).skip(1);
-    let rows: Vec<&str> = lines.take_while(|line| line.starts_with('|')).collect();
-    assert!(rows.len() > 20, "{rows:?}");
     let backups = two_backups();
-    rows.iter().for_each(|row| walk_row(row, &backups));
+    ROWS.lines().for_each(|row| walk_row(row, &backups));
 }

@@ -56,9 +56,11 @@ fn the_flags_of_a_pure_cache_need_no_writable_directory() {
     };
     set_mode(0o555);
     assert!(can_serve(&options) && !can_serve(&options[..8]));
-    for (mode, pools) in [(0o555, "Pools: none"), (0o755, "Pools: 1 shard,")] {
+    for (mode, options, pools) in
+        [(0o555, &options[..], "Pools: none"), (0o755, &options[..8], "Pools: 1 shard,")]
+    {
         set_mode(mode);
-        let server = ServerProcess::start(&restricted.path(), &options);
+        let server = ServerProcess::start(&restricted.path(), options);
         let reply = RawClient::connect(server.address()).call(&["INCR", "k"]);
         assert!(reply == RespValue::Integer(1) && server.wait_for_log(pools), "{}", server.log());
     }

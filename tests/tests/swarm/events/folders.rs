@@ -35,6 +35,7 @@ pub(crate) const FOLDER_EVENTS: &[RoundEvent] = &[
     event("missing-pools", SINGLE | REPLICAS, EventOverlap::Alone, &[Outage], hide_pools),
     event("other-dir", ALL, EventOverlap::Any, &[], change_dir),
     event("restore-snapshot", SINGLE, EventOverlap::Alone, &[Outage], restore_snapshot),
+    event("placed-snapshot", SINGLE, EventOverlap::Alone, &[Outage], place_snapshot),
     event(
         "restore-folder",
         SINGLE | REPLICAS | WITH_FAILOVER,
@@ -149,17 +150,29 @@ fn hide_pools(it: &mut WorldServers<'_>) -> RuleResult {
     let places = Vec::from_iter((0..pools.len()).map(|nth| it.top.join(format!("hidden{nth}"))));
     pools.iter().zip(&places).for_each(|(from, to)| fs::rename(from, to).expect("a pool"));
     if !pools.is_empty() {
-        it.start(victim);
-        wait_for(|| match it.hosts[victim].node.take_exit() {
-            Some(status) if status.code() == Some(1) => Ok(Ok(())),
-            Some(status) => Err(format!("an exit without a cause: {status}")),
-            None if it.accepts_writes() => Err(format!("a start without a pool: {pools:?}")),
-            None => Ok(Err("a start does not end".into())),
-        })?;
+        if !is_start_refused(it, victim)? {
+            return Err(format!("a start without a pool: {pools:?}"));
+        }
     }
     places.iter().zip(&pools).for_each(|(from, to)| fs::rename(from, to).expect("a pool"));
     it.start(victim);
     Ok(())
+}
+
+/// Starts a node, and waits until it exits with an error or the deployment takes writes.
+fn is_start_refused(it: &mut WorldServers<'_>, index: usize) -> RuleResult<bool> {
+    it.start(index);
+    let mut is_refused = false;
+    wait_for(|| match it.hosts[index].node.take_exit() {
+        Some(status) if status.code() == Some(1) => {
+            is_refused = true;
+            Ok(Ok(()))
+        }
+        Some(status) => Err(format!("an exit without a cause: {status}")),
+        None if it.accepts_writes() => Ok(Ok(())),
+        None => Ok(Err("a start does not end".into())),
+    })?;
+    Ok(is_refused)
 }
 
 /// `dir` changes until the next start. The pools must stay where they are.
@@ -191,6 +204,33 @@ fn restore_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
     change_files(it, 0, scripts);
     it.round.losses.push(PermittedLoss { kept_before, lost_after, at: now() });
     it.start(0);
+    Ok(())
+}
+
+/// `dump.rdb` is put back beside pools with later data, as for Redis. The start must load it, or
+/// refuse. Then the operator follows either of its advices.
+fn place_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
+    let Some((kept_before, lost_after)) = save(it) else { return it.excuse("SAVE") };
+    it.await_burst();
+    // After a crash, only other contents show that the file was replaced.
+    if it.rng.bool() || it.recipe.has("other-dir") {
+        it.stop(0)?;
+    } else {
+        ["SET placed 1", "SAVE"].iter().try_for_each(|line| it.insist(0, line))?;
+        it.kill(0)?;
+    }
+    let scripts = ["mv ../dump.rdb .", "cp ../dump.rdb .", "cp ../dump.rdb .; chown -R $(id -u) ."];
+    change_files(it, 0, &scripts);
+    let loss = PermittedLoss { kept_before, lost_after, at: now() };
+    if is_start_refused(it, 0)? {
+        let keeps_pools = it.rng.bool();
+        let restore = "find . -name 'shard-*' -delete; rm -rf eagle.pools snapshots";
+        change_files(it, 0, &[if keeps_pools { "rm dump.rdb" } else { restore }]);
+        it.round.losses.extend((!keeps_pools).then(|| PermittedLoss { at: now(), ..loss }));
+        it.start(0);
+    } else {
+        it.round.losses.push(loss);
+    }
     Ok(())
 }
 

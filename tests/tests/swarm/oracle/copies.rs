@@ -141,7 +141,9 @@ fn read_keyspace(
     let values = connection.exchange(&encode_all(&reads), reads.len()).ok_or_else(lost)?;
     let values = Vec::from_iter(values.iter().map(text));
     let may_lack_index = !it.has_index
-        || it.recipe.has_any("flushes restore-snapshot restore-folder unsynced-power-loss");
+        || it
+            .recipe
+            .has_any("flushes placed-snapshot restore-snapshot restore-folder unsynced-power-loss");
     for tag in (0..DOCUMENT_TAGS).filter(|_| it.recipe.has("documents")).map(|it| format!("t{it}"))
     {
         let found = connection.call(&format!("FT.SEARCH docs @t:{{{tag}}} LIMIT 0 0"));

@@ -1,0 +1,128 @@
+//! Collects the evidence of the last run in a data folder, for [`crate::last_run`] to judge.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use eagle_pmem::{PoolFile, Superblock};
+
+use super::{
+    pools::{LOCK_FILE, boot_id, on_file, pool_error},
+    run_record::{self, RunFacts, RunRecord},
+};
+use crate::{
+    cluster::failover::position_file,
+    config::Config,
+    import::{
+        known_files::{FileContents, KnownFiles},
+        source::snapshot_paths,
+    },
+    last_run::{FileChange, FileStamp, LastRun, RunEvidence},
+    os::start_error::StartError,
+};
+
+/// A folder as a start finds it, before it changes any pool.
+#[derive(Debug)]
+pub(crate) struct FoundFolder {
+    pub(crate) last_run: LastRun,
+    /// `None` after a release that keeps none.
+    pub(super) facts: Option<RunFacts>,
+    pub(super) lock: Option<FileStamp>,
+    pub(crate) first_pool: Option<Superblock>,
+    pub(super) pools: Vec<FileStamp>,
+    /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
+    pub(super) resharded: Option<(u64, u64)>,
+    /// `None` without a record, because such releases may have imported any file.
+    known: Option<KnownFiles>,
+}
+
+impl FoundFolder {
+    /// Changes nothing.
+    pub(crate) fn read(config: &Config, pools: &[(u16, PathBuf)]) -> Result<Self, StartError> {
+        let dir = config.data_dir();
+        let record = on_file(&dir.join(run_record::FILE_NAME), RunRecord::read)?;
+        let open = |(_, path): &(u16, PathBuf)| match PoolFile::open_read_only(path) {
+            Ok(file) => Ok(*file.superblock()),
+            Err(error) => Err(pool_error(path, &error)),
+        };
+        let mut found = Self {
+            last_run: RunEvidence::default().judge(),
+            facts: record.as_ref().and_then(|record| record.facts.clone()),
+            lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?,
+            first_pool: pools.first().map(open).transpose()?,
+            pools: stamps(pools)?,
+            resharded: None,
+            known: record.is_some().then(|| KnownFiles::read(config)),
+        };
+        let mut evidence = RunEvidence {
+            has_pools: !pools.is_empty(),
+            has_record: record.is_some(),
+            contradicts_record: (record.zip(found.first_pool))
+                .is_some_and(|(record, pool)| record.contradicts(&pool)),
+            is_snapshot_new: found.is_new(&snapshot_paths(config)[1]),
+            ..RunEvidence::default()
+        };
+        if let Some(facts) = &found.facts {
+            add_evidence(config, facts, found.lock, &mut evidence)?;
+        }
+        if let Some(first) = found.first_pool.filter(|_| config.cluster.has_control_plane()) {
+            let recorded =
+                position_file::add_evidence(dir, first.pool_id, &found.pools, &mut evidence)
+                    .map_err(StartError::File)?;
+            let mut resharded = found.facts.iter().flat_map(|facts| &facts.resharded);
+            found.resharded = (resharded.find(|(id, _)| *id == first.pool_id).copied())
+                .filter(|(id, _)| recorded.is_some_and(|recorded| recorded != *id));
+        }
+        Ok(Self { last_run: evidence.judge(), ..found })
+    }
+
+    /// Whether the data may differ from the primary's at the saved offset.
+    pub(crate) fn has_local_writes(&self) -> bool {
+        self.facts.iter().flat_map(|facts| &facts.stop).any(|stop| stop.has_local_writes)
+    }
+
+    /// Whether a file has data that the last run has neither written nor seen.
+    pub(super) fn is_new(&self, file: &Path) -> bool {
+        let seen = self.facts.as_ref().map_or(&[][..], |facts| &facts.seen);
+        self.known.as_ref().is_some_and(|known| {
+            FileContents::of(file).is_some_and(|it| !known.has_contents(it) && !seen.contains(&it))
+        })
+    }
+}
+
+/// Compares the folder with the facts.
+fn add_evidence(
+    config: &Config,
+    facts: &RunFacts,
+    lock: Option<FileStamp>,
+    evidence: &mut RunEvidence,
+) -> Result<(), StartError> {
+    let stamp = |name: &str| on_file(&config.data_dir().join(name), FileStamp::read);
+    let record = stamp(run_record::FILE_NAME)?;
+    evidence.folder = match lock.map(|lock| lock.change_since(Some(facts.lock))) {
+        // `cp -a` of an older state keeps the inode of the lock file, as `chown -R` does.
+        Some(FileChange::Attributes) if record.is_none_or(FileStamp::may_be_restored) => {
+            FileChange::OtherFile
+        }
+        change => change.unwrap_or(FileChange::OtherFile),
+    };
+    evidence.pools = evidence.folder;
+    // Each run writes to the lock file, also one that cannot replace the facts.
+    if evidence.folder != FileChange::Contents {
+        evidence.was_stopped = Some(facts.stop.is_some());
+        evidence.has_rebooted = facts.boot_id != boot_id() || facts.boot_id == [0; 16];
+        if let Some((name, before)) = facts.stop.as_ref().and_then(|stop| stop.snapshot.as_ref())
+            && *name == config.dbfilename
+            && let Some(snapshot) = stamp(name)?
+        {
+            evidence.snapshot = snapshot.change_since(*before);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn stamps(pools: &[(u16, PathBuf)]) -> Result<Vec<FileStamp>, StartError> {
+    let stamp = |path: &Path| Ok(FileStamp::of(&fs::metadata(path)?));
+    pools.iter().map(|(_, path)| on_file(path, stamp)).collect()
+}
