@@ -145,6 +145,8 @@ pub(crate) struct FileStamp {
     pub(crate) mtime: FileTime,
     /// No copy can keep it.
     pub(crate) ctime: FileTime,
+    /// Its mode, owner, group and number of links.
+    attributes: (u32, u32, u32, u64),
 }
 
 impl FileStamp {
@@ -153,6 +155,7 @@ impl FileStamp {
             id: FileId { inode: file.ino(), created: file.created().ok() },
             mtime: (file.mtime(), file.mtime_nsec()),
             ctime: (file.ctime(), file.ctime_nsec()),
+            attributes: (file.mode(), file.uid(), file.gid(), file.nlink()),
         }
     }
 
@@ -173,7 +176,22 @@ impl FileStamp {
         }
     }
 
-    /// The same for a file that the last run kept writing to. `ctimes` are the recorded and the
+    /// The same, but without a change that `chmod`, `chown` or `ln` evidently has made.
+    pub(crate) fn unexplained_change_since(self, before: Option<Self>) -> FileChange {
+        match (self.change_since(before), before) {
+            (FileChange::Attributes, Some(it)) if it.attributes != self.attributes => {
+                FileChange::None
+            }
+            (change, _) => change,
+        }
+    }
+
+    /// Whether the file was in its place, as it is, before the other was written.
+    pub(crate) fn is_older_than(self, other: Self) -> bool {
+        self.ctime < other.mtime
+    }
+
+    /// The same as [`Self::change_since`] for a file that the last run kept writing to. `ctimes` are the recorded and the
     /// present ctime of another file, which that run has written when it opened or closed this one.
     pub(crate) fn change_since_use(
         self,

@@ -32,7 +32,10 @@ use super::{
 use crate::{
     cluster::driver::seed_survey::{SeedState, SeedSurvey},
     config::Config,
-    datadir::pools::{self, on_file},
+    datadir::{
+        pools::{self, on_file},
+        run_record,
+    },
     file_ops,
     import::{
         error::ImportError,
@@ -67,7 +70,9 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
     let has_seeds = cluster.has_control_plane() && !cluster.seed_nodes.is_empty();
     if !config.backup.restores_if_empty() {
         // Without seeds, the node of a cluster has no slots until an operator gives it some.
-        let may_serve = config.import.snapshot.is_empty() && (has_seeds || !cluster.is_enabled);
+        let may_serve = config.import.snapshot.is_empty() && (has_seeds || !cluster.is_enabled)
+            // The start reports missing pools.
+            && !on_file(&dir.join(run_record::FILE_NAME), file_ops::exists)?;
         return if may_serve { check_store_is_empty(config, has_seeds) } else { Ok(false) };
     }
     if restored_aof(config).map_err(unreadable)?.is_some() {
@@ -114,10 +119,10 @@ fn check_store_is_empty(config: &Config, has_seeds: bool) -> Result<bool, StartE
     if survey.is_some_and(|it| await_seeds(&it).is_none_or(|seeds| seeds.iter().any(is_running))) {
         return Ok(false);
     }
-    let advice = "Set it to 'yes' to restore that, or to 'no' to start empty";
+    let advice = "Set it to 'yes' to restore that, or to 'no' to start without it";
     Err(StartError::Backup(
         "restore-if-empty",
-        format!("This node has no data, but {found}. {advice}"),
+        format!("This node has no pools, but {found}. {advice}"),
     ))
 }
 

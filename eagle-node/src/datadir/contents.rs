@@ -85,8 +85,7 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
         functions::read(dir)?;
         index_definitions::read(dir)?;
     }
-    let (has_data, placed) = (!files.is_empty(), placed_files(config, found));
-    let import = choose_import(config, found, &placed)?;
+    let (has_data, import) = (!files.is_empty(), choose_import(config, found)?);
     let imports_file = import.as_ref().is_some_and(|plan| !plan.is_sync());
     if let Some(first) = found.first_pool.filter(|_| imports_file)
         && on_file(&dir.join(TARGET_FILE), RunRecord::read)?
@@ -101,9 +100,7 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
     let is_emptied = import.as_ref().is_some_and(|plan| plan.path().is_none());
     let pools = match found.last_run.pools {
         _ if !has_data || imports_file || is_emptied => PoolUse::None,
-        _ if config.accept_damage || placed.contains(&snapshot_paths(config)[1]) => {
-            PoolUse::Restored
-        }
+        _ if config.accept_damage => PoolUse::Restored,
         PoolOrigin::Replaced => PoolUse::Restored,
         _ => PoolUse::Current,
     };
@@ -123,8 +120,11 @@ fn placed_files(config: &Config, found: &FoundFolder) -> Vec<PathBuf> {
     let name = &config.import.snapshot;
     let named = config.data_dir().join(name);
     // The directive may stay in a configuration. Earlier releases have not recorded it.
-    let is_named = !name.is_empty()
-        && found.facts.as_ref().is_some_and(|it| it.load_snapshot != *name || found.is_new(&named));
+    let is_other = |(last_name, last_file): &(String, _)| {
+        last_name != name || *last_file != FileFingerprint::of_data(&named) && found.is_new(&named)
+    };
+    let is_named =
+        !name.is_empty() && found.facts.iter().any(|facts| is_other(&facts.load_snapshot));
     let aof = loadable_aof(config).filter(|(files, _)| files.iter().any(|file| found.is_new(file)));
     let [_, snapshot] = snapshot_paths(config);
     let snapshot = (found.last_run.snapshot != SnapshotOrigin::Known).then_some(snapshot);
@@ -138,11 +138,7 @@ fn placed_files(config: &Config, found: &FoundFolder) -> Vec<PathBuf> {
 const MOVE_POOLS: &str = "move the files 'shard-*' and 'eagle.pools' away";
 
 /// Chooses what to import, unless it is unclear which data the operator means.
-fn choose_import(
-    config: &Config,
-    found: &FoundFolder,
-    placed: &[PathBuf],
-) -> Result<Option<ImportPlan>, StartError> {
+fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPlan>, StartError> {
     let (last_run, facts, dir) = (found.last_run, found.facts.as_ref(), config.data_dir());
     let failed = |error: ImportError| StartError::Import(error.to_string());
     let import =
@@ -152,8 +148,13 @@ fn choose_import(
     if is_retry || last_run.pools == PoolOrigin::New || !config.replica.primary.is_empty() {
         return plan.map_err(failed);
     }
+    let mut placed = placed_files(config, found);
+    let is_snapshot = placed == snapshot_paths(config)[1..];
     if last_run.pools == PoolOrigin::Missing {
-        return match (placed, facts.and_then(|facts| facts.rescue.as_ref())) {
+        let is_named =
+            !config.import.snapshot.is_empty() && placed == [dir.join(&config.import.snapshot)];
+        placed.retain(|_| !is_snapshot || is_named || last_run.snapshot == SnapshotOrigin::Placed);
+        return match (&placed[..], facts.and_then(|facts| facts.rescue.as_ref())) {
             ([path], _) | ([], Some(path)) => import(path),
             ([], None)
                 if !config.cluster.has_control_plane()
@@ -168,7 +169,6 @@ fn choose_import(
             _ => plan.map_err(failed),
         };
     }
-    let is_snapshot = placed == &snapshot_paths(config)[1..];
     let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);
     let may_fill_pools = is_empty
         && last_run.end == RunEnd::Stopped
@@ -274,7 +274,7 @@ pub(crate) fn protect_unloaded(
             None => file_ops::unlink(&dir.join(TARGET_FILE))?,
         }
         // The snapshots of earlier pools may be all that is left of their data.
-        KnownFiles::read(config).replace(&[])?;
+        KnownFiles::read(config).disown()?;
     }
     let files = match plan.import {
         Some(_) if config.pool != PoolMode::None && first_pool.is_none() => {

@@ -14,10 +14,7 @@ use super::{
 use crate::{
     cluster::failover::position_file,
     config::Config,
-    import::{
-        known_files::{FileContents, KnownFiles},
-        source::snapshot_paths,
-    },
+    import::{known_files::KnownFiles, source::snapshot_paths},
     last_run::{FileChange, FileStamp, LastRun, RunEvidence},
     os::start_error::StartError,
 };
@@ -33,8 +30,8 @@ pub(crate) struct FoundFolder {
     pub(super) pools: Vec<FileStamp>,
     /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
     pub(super) resharded: Option<(u64, u64)>,
-    /// `None` without a record, because such releases may have imported any file.
-    known: Option<KnownFiles>,
+    record: Option<FileStamp>,
+    known: KnownFiles,
 }
 
 impl FoundFolder {
@@ -53,7 +50,8 @@ impl FoundFolder {
             first_pool: pools.first().map(open).transpose()?,
             pools: stamps(pools)?,
             resharded: None,
-            known: record.is_some().then(|| KnownFiles::read(config)),
+            record: on_file(&dir.join(run_record::FILE_NAME), FileStamp::read)?,
+            known: KnownFiles::read(config),
         };
         let mut evidence = RunEvidence {
             has_pools: !pools.is_empty(),
@@ -64,7 +62,7 @@ impl FoundFolder {
             ..RunEvidence::default()
         };
         if let Some(facts) = &found.facts {
-            add_evidence(config, facts, found.lock, &mut evidence)?;
+            add_evidence(config, facts, &found, &mut evidence)?;
         }
         if let Some(first) = found.first_pool.filter(|_| config.cluster.has_control_plane()) {
             let recorded =
@@ -84,10 +82,12 @@ impl FoundFolder {
 
     /// Whether a file has data that the last run has neither written nor seen.
     pub(super) fn is_new(&self, file: &Path) -> bool {
-        let seen = self.facts.as_ref().map_or(&[][..], |facts| &facts.seen);
-        self.known.as_ref().is_some_and(|known| {
-            FileContents::of(file).is_some_and(|it| !known.has_contents(it) && !seen.contains(&it))
-        })
+        // Earlier releases record no file that they have only seen, and the first no run at all.
+        let is_later = |record: FileStamp| {
+            FileStamp::read(file).ok().flatten().is_none_or(|file| !file.is_older_than(record))
+        };
+        self.record.is_some_and(|record| self.facts.is_some() || is_later(record))
+            && self.known.is_new(file)
     }
 }
 
@@ -95,14 +95,12 @@ impl FoundFolder {
 fn add_evidence(
     config: &Config,
     facts: &RunFacts,
-    lock: Option<FileStamp>,
+    found: &FoundFolder,
     evidence: &mut RunEvidence,
 ) -> Result<(), StartError> {
-    let stamp = |name: &str| on_file(&config.data_dir().join(name), FileStamp::read);
-    let record = stamp(run_record::FILE_NAME)?;
-    evidence.folder = match lock.map(|lock| lock.change_since(Some(facts.lock))) {
+    evidence.folder = match found.lock.map(|lock| lock.change_since(Some(facts.lock))) {
         // `cp -a` of an older state keeps the inode of the lock file, as `chown -R` does.
-        Some(FileChange::Attributes) if record.is_none_or(FileStamp::may_be_restored) => {
+        Some(FileChange::Attributes) if found.record.is_none_or(FileStamp::may_be_restored) => {
             FileChange::OtherFile
         }
         change => change.unwrap_or(FileChange::OtherFile),
@@ -114,9 +112,9 @@ fn add_evidence(
         evidence.has_rebooted = facts.boot_id != boot_id() || facts.boot_id == [0; 16];
         if let Some((name, before)) = facts.stop.as_ref().and_then(|stop| stop.snapshot.as_ref())
             && *name == config.dbfilename
-            && let Some(snapshot) = stamp(name)?
+            && let Some(snapshot) = on_file(&config.data_dir().join(name), FileStamp::read)?
         {
-            evidence.snapshot = snapshot.change_since(*before);
+            evidence.snapshot = snapshot.unexplained_change_since(*before);
         }
     }
     Ok(())

@@ -26,7 +26,7 @@ use crate::{
     file_ops,
     import::{
         files::ImportPlan,
-        known_files::FileContents,
+        known_files::{FileFingerprint, KnownFiles},
         source::{PoolUse, loadable_files, snapshot_paths},
     },
     last_run::{FileChange, FileStamp, PoolOrigin, RunEnd},
@@ -60,9 +60,8 @@ pub(super) struct RunFacts {
     pub(super) boot_id: [u8; 16],
     /// The lock file, once it had this run's process ID.
     pub(super) lock: FileStamp,
-    /// The loadable files that the start has found, and its `load-snapshot`.
-    pub(super) seen: Vec<FileContents>,
-    pub(super) load_snapshot: String,
+    /// `load-snapshot`, and the file that it has named.
+    pub(super) load_snapshot: (String, Option<FileFingerprint>),
     /// The incarnations of a member's resharded pools, by the ID of the first.
     pub(super) resharded: Vec<(u64, u64)>,
     pub(super) stop: Option<StopFacts>,
@@ -137,16 +136,18 @@ impl PoolSet {
             let next = pools.next_incarnation(dir, config.sync()).map_err(StartError::File)?;
             resharded.push((new_pool_id, next));
         }
-        let named = (!config.import.snapshot.is_empty()).then(|| dir.join(&config.import.snapshot));
-        let files = loadable_files(config).into_iter().chain(named);
+        if let Err(error) = KnownFiles::read(config).update(&loadable_files(config), &[], true) {
+            tracing::warn!("The record of loaded files cannot be written: {error}");
+        }
+        let name = &config.import.snapshot;
+        let named = (!name.is_empty()).then(|| FileFingerprint::of_data(&dir.join(name)));
         self.write_pid()?;
         self.facts = RunFacts {
             // The marker must stay valid until the flush is complete.
             id: found.facts.as_ref().filter(|_| plan.recovers_flush).map_or(entropy(), |it| it.id),
             boot_id: boot_id(),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?.unwrap_or_default(),
-            seen: files.filter_map(|file| FileContents::of(&file)).collect(),
-            load_snapshot: config.import.snapshot.clone(),
+            load_snapshot: (name.clone(), named.flatten()),
             resharded,
             ..RunFacts::default()
         };
@@ -225,7 +226,7 @@ pub(super) fn note_own_snapshot(config: &Config) {
 }
 
 /// The noted file, if somebody has replaced it at this path.
-pub(super) fn replaced_snapshot(path: &Path) -> Option<Option<FileStamp>> {
+pub(crate) fn replaced_snapshot(path: &Path) -> Option<Option<FileStamp>> {
     let (noted_path, noted) =
         OWN_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
     let found = FileStamp::read(path).ok().flatten().filter(|_| noted_path == path)?;

@@ -358,7 +358,7 @@ impl SnapshotWriter {
                 .map_err(|error| with_path(&error, "create the directory", &directory))?;
             if self.shared.snapshots.is_writing_final() {
                 // It may hold the snapshot of restored pools.
-                KnownFiles::read(config).replace(&[])?;
+                KnownFiles::read(config).disown()?;
             }
         } else {
             directory = create_snapshot_dir(config, is_full_sync)?.to_owned();

@@ -12,7 +12,7 @@
 //! (`LoopbackListeners`, `ShardedLoader`). A replica's full sync uses the same marker.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -149,7 +149,9 @@ impl ImportPlan {
         let dir = config.data_dir();
         let marker = if has_persistence { read_import_marker(dir)? } else { None };
         let is_retry = marker.is_some();
-        let was_placed = marker.as_ref().is_some_and(|text| text.starts_with(PLACED_PREFIX));
+        let was_placed = marker
+            .as_ref()
+            .is_some_and(|text| text.trim_start_matches('/').starts_with(PLACED_PREFIX));
         let plan = |source: ImportSource, is_sync: bool| {
             let interrupted = marker.as_ref().filter(|_| !is_sync).map(|text| dir.join(text));
             let is_placed = was_placed && interrupted.as_deref() == Some(source.path());
@@ -171,13 +173,16 @@ impl ImportPlan {
                 config.backup.restores_if_empty() || !exists(&dir.join(data_set::FILE_NAME))?
             }
         };
-        let source = if !config.import.snapshot.is_empty() && !is_restored {
+        let placed = marker.as_ref().filter(|_| was_placed).map(|text| dir.join(text));
+        let source = if let Some(source) = placed.map(ImportSource::at).transpose()?.flatten() {
+            Some(source)
+        } else if !config.import.snapshot.is_empty() && !is_restored {
             let path = dir.join(&config.import.snapshot);
             Some(ImportSource::at(path.clone())?.ok_or(ImportError::MissingSnapshot { path })?)
         } else if let Some(path) = marker.as_ref().map(|text| dir.join(text)) {
             match ImportSource::at(path.clone())? {
                 // Any other file has the data from before the pools were emptied.
-                found if was_placed => found.or(Some(ImportSource::Missing(path))),
+                _ if was_placed => Some(ImportSource::Missing(path)),
                 // `appendonly` may select another file than at the first attempt.
                 Some(source)
                     if config.appendonly.is_none()
@@ -253,21 +258,26 @@ impl ImportPlan {
     ) -> Result<(), ImportError> {
         let len = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
         loading.begin_file_import(self.source.files().iter().map(len).sum(), unix_ms());
-        self.set_known_files(config, &[]);
+        self.change_known_files(config, KnownFiles::disown);
         if self.has_persistence && !self.is_sync {
             // A relative path stays valid in a copy of the directory.
             let (dir, path) = (config.data_dir(), self.source.path());
-            let prefix = Path::new(if self.is_placed { PLACED_PREFIX } else { "" });
-            let path = prefix.join(path.strip_prefix(dir).unwrap_or(path));
-            write_import_marker(dir, &path.to_string_lossy())?;
+            let text = path.strip_prefix(dir).unwrap_or(path).to_string_lossy();
+            let (root, rest) = text.split_at(usize::from(text.starts_with('/')));
+            let prefix = if self.is_placed { PLACED_PREFIX } else { "" };
+            write_import_marker(dir, &format!("{root}{prefix}{rest}"))?;
         }
         Ok(())
     }
 
-    /// Records which files the data comes from. The snapshots of earlier data become unknown.
-    fn set_known_files(&self, config: &Config, files: &[PathBuf]) {
+    /// Records which files the data comes from. A sync replaces the data of none.
+    fn change_known_files(
+        &self,
+        config: &Config,
+        change: impl Fn(&mut KnownFiles) -> io::Result<()>,
+    ) {
         if (!self.is_sync || self.path().is_none())
-            && let Err(error) = KnownFiles::read(config).replace(files)
+            && let Err(error) = change(&mut KnownFiles::read(config))
         {
             tracing::warn!("The record of loaded files cannot be written: {error}");
         }
@@ -329,7 +339,8 @@ impl ImportPlan {
         refused.add_counts(loader.skipped_counts());
         refused.log_skipped();
         if refused.is_empty() {
-            self.set_known_files(&config, self.source.files());
+            let present = loadable_files(&config);
+            self.change_known_files(&config, |it| it.update(&present, self.source.files(), false));
         }
         if self.has_persistence {
             remove_import_marker(config.data_dir())?;

@@ -2,10 +2,15 @@
 //! `DIR/eagle.DBFILENAME.known`. Any other file may hold data that exists nowhere else: a start
 //! warns about it, and no snapshot overwrites it.
 //!
-//! The record has one fingerprint per line. If it is lost, all files are unknown, which is safe.
+//! ```text
+//!   BYTES SECONDS CHECKSUM     such a file; only releases up to 0.4.0 compare its time
+//!   BYTES - CHECKSUM           a file that the node has only seen, so it is no request to restore
+//! ```
+//!
+//! If the record is lost, all files are unknown, which is safe.
 
 use std::{
-    fmt,
+    collections::BTreeSet,
     fs::{self, File},
     io,
     os::unix::fs::{FileExt as _, MetadataExt as _},
@@ -21,48 +26,36 @@ use crate::{config::Config, file_ops};
 /// The bytes at the end of a file that identify it. A snapshot has its checksums there.
 const TAIL_BYTES: u64 = 4096;
 
-/// Identifies a file, also in a copy of its directory that preserves modification times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Stands for the time in the line of a file that was only seen.
+const SEEN: &str = "-";
+
+/// Identifies a file's data, in any copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileFingerprint {
     bytes: u64,
-    /// In Unix seconds, because archives keep no fractions.
-    modified_s: i64,
     pub(crate) tail_checksum: u32,
 }
 
 impl FileFingerprint {
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
-        file_ops::retry(|| Self::read(path))
+        file_ops::retry(|| {
+            let file = File::open(path)?;
+            let bytes = file.metadata()?.len();
+            let mut tail = vec![0; bytes.min(TAIL_BYTES) as usize];
+            file.read_exact_at(&mut tail, bytes.saturating_sub(TAIL_BYTES))?;
+            Ok(Self { bytes, tail_checksum: crc32fast::hash(&tail) })
+        })
     }
 
-    fn read(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
-        let metadata = file.metadata()?;
-        let bytes = metadata.len();
-        let mut tail = vec![0; bytes.min(TAIL_BYTES) as usize];
-        file.read_exact_at(&mut tail, bytes.saturating_sub(TAIL_BYTES))?;
-        Ok(Self { bytes, modified_s: metadata.mtime(), tail_checksum: crc32fast::hash(&tail) })
+    /// `None` if the file is absent or empty. One that cannot be read has only its length.
+    pub(crate) fn of_data(path: &Path) -> Option<Self> {
+        let length =
+            |_| fs::metadata(path).map(|file| Self { bytes: file.len(), tail_checksum: 0 });
+        Self::of(path).or_else(length).ok().filter(|found| found.bytes > 0)
     }
-}
 
-impl fmt::Display for FileFingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {:08x}", self.bytes, self.modified_s, self.tail_checksum)
-    }
-}
-
-/// Identifies a file's data in any copy: its length, and the checksum of its tail if it can be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FileContents(u64, Option<u32>);
-
-impl FileContents {
-    /// `None` if the file is absent or empty.
-    pub(crate) fn of(path: &Path) -> Option<Self> {
-        let found = match FileFingerprint::of(path) {
-            Ok(file) => Self(file.bytes, Some(file.tail_checksum)),
-            Err(_) => Self(fs::metadata(path).ok()?.len(), None),
-        };
-        (found.0 > 0).then_some(found)
+    fn line(self, time: &str) -> String {
+        format!("{} {time} {:08x}\n", self.bytes, self.tail_checksum)
     }
 }
 
@@ -89,16 +82,24 @@ impl KnownFiles {
         Self { text: text.ok().map(Option::unwrap_or_default), path }
     }
 
-    pub(crate) fn contains(&self, file: &Path) -> bool {
-        let mut lines = self.text.as_deref().unwrap_or_default().lines();
-        FileFingerprint::of(file).is_ok_and(|found| lines.any(|line| line == found.to_string()))
+    /// Each fingerprint, and the time in its line.
+    fn entries(&self) -> impl Iterator<Item = (FileFingerprint, &str)> {
+        self.text.iter().flat_map(|text| text.lines()).filter_map(|line| {
+            let [bytes, time, checksum] = Vec::from_iter(line.split(' '))[..] else { return None };
+            let tail_checksum = u32::from_str_radix(checksum, 16).ok()?;
+            Some((FileFingerprint { bytes: bytes.parse().ok()?, tail_checksum }, time))
+        })
     }
 
-    /// Whether a known file has had this data, whatever its modification time was.
-    pub(crate) fn has_contents(&self, FileContents(bytes, checksum): FileContents) -> bool {
-        let Some((text, checksum)) = self.text.as_ref().zip(checksum) else { return false };
-        let (start, end) = (format!("{bytes} "), format!(" {checksum:08x}"));
-        text.lines().any(|line| line.starts_with(&start) && line.ends_with(&end))
+    /// Whether the node has loaded or written this file's data.
+    pub(crate) fn contains(&self, file: &Path) -> bool {
+        FileFingerprint::of(file)
+            .is_ok_and(|found| self.entries().any(|(own, time)| own == found && time != SEEN))
+    }
+
+    /// Whether a file has data that the node has not even seen.
+    pub(crate) fn is_new(&self, file: &Path) -> bool {
+        FileFingerprint::of_data(file).is_some_and(|found| self.entries().all(|it| it.0 != found))
     }
 
     /// Whether none of these files has unknown data.
@@ -106,12 +107,30 @@ impl KnownFiles {
         files.iter().all(|file| is_empty_file(file) || self.contains(file))
     }
 
-    /// Durably makes these files the only known ones.
-    pub(crate) fn replace(&mut self, files: &[PathBuf]) -> io::Result<()> {
-        let found = files.iter().filter_map(|file| FileFingerprint::of(file).ok());
-        let mut lines: Vec<String> = found.map(|found| format!("{found}\n")).collect();
-        lines.dedup();
-        let text = lines.concat();
+    /// Durably adds the `own` files, and forgets all others but the `present` ones. New ones among
+    /// those count as seen if it `accepts_new`.
+    pub(crate) fn update(
+        &mut self,
+        present: &[PathBuf],
+        own: &[PathBuf],
+        accepts_new: bool,
+    ) -> io::Result<()> {
+        let line = |file: &PathBuf| match FileFingerprint::of_data(file)? {
+            found if own.contains(file) || self.contains(file) => {
+                Some(found.line(&fs::metadata(file).map_or(0, |it| it.mtime()).to_string()))
+            }
+            found => (accepts_new || !self.is_new(file)).then(|| found.line(SEEN)),
+        };
+        let lines = BTreeSet::from_iter(present.iter().chain(own).filter_map(line));
+        self.write(String::from_iter(lines))
+    }
+
+    /// Durably marks all files as only seen, because the node may lack their data.
+    pub(crate) fn disown(&mut self) -> io::Result<()> {
+        self.write(String::from_iter(self.entries().map(|(file, _)| file.line(SEEN))))
+    }
+
+    fn write(&mut self, text: String) -> io::Result<()> {
         if Some(&text) != self.text.as_ref() {
             file_ops::retry(|| file_ops::replace_even_if_full(&self.path, text.as_bytes()))?;
             self.text = Some(text);

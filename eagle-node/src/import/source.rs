@@ -16,9 +16,7 @@ use eagle_shard::compact_sort::CompactSort;
 use super::{
     aof,
     error::ImportError,
-    known_files::{
-        FileContents, FileFingerprint, KnownFiles, is_empty_file, is_foreign, try_is_foreign,
-    },
+    known_files::{FileFingerprint, KnownFiles, is_empty_file, is_foreign, try_is_foreign},
 };
 use crate::{
     config::{Config, PoolMode},
@@ -91,15 +89,11 @@ impl ImportSource {
             return Ok(own);
         } else if is_newest {
             // A backup that was put back may have its old time.
-            let placed = FileContents::of(&redis_path).filter(|placed| {
-                Some(*placed) != FileContents::of(&own_path)
-                    && !KnownFiles::read(config).has_contents(*placed)
-            });
-            return match placed {
-                Some(_) => {
-                    Err(ImportError::AmbiguousSnapshot { placed: redis_path, own: own_path })
-                }
-                None => Ok(own),
+            let is_placed = KnownFiles::read(config).is_new(&redis_path)
+                && FileFingerprint::of_data(&redis_path) != FileFingerprint::of_data(&own_path);
+            return match is_placed {
+                true => Err(ImportError::AmbiguousSnapshot { placed: redis_path, own: own_path }),
+                false => Ok(own),
             };
         }
         match (aof, snapshot) {
@@ -159,7 +153,8 @@ pub(crate) fn may_share_dir(config: &Config) -> bool {
     config.pool == PoolMode::None && !["snapshots", "."].contains(&config.snapshot_dir.as_str())
 }
 
-/// Whether the node's directory has a file that a start without pools might load.
+/// Whether the node's directory has a file that a start without pools might load. The snapshot that
+/// lost pools have left does not count, because a backup may have later writes.
 pub(crate) fn has_loadable_files(config: &Config) -> Result<bool, ImportError> {
     // The AOF of another user's Redis, which this server was told to ignore.
     let is_ignored = |error: &ImportError| {
@@ -167,7 +162,18 @@ pub(crate) fn has_loadable_files(config: &Config) -> Result<bool, ImportError> {
             && matches!(error, ImportError::Unreadable { path, error }
                 if file_ops::is_read_only(error) && !snapshot_paths(config).contains(path))
     };
-    let mut sources = all_sources(config).filter(|source| !source.as_ref().is_err_and(is_ignored));
+    let [own, alias] = snapshot_paths(config);
+    let is_left_over = |source: &ImportSource| {
+        let left_over = FileFingerprint::of(&own).ok();
+        config.pool != PoolMode::None
+            && own != alias
+            && left_over.is_some()
+            && source.fingerprints() == [left_over]
+    };
+    let mut sources = all_sources(config).filter(|source| match source {
+        Ok(source) => !is_left_over(source),
+        Err(error) => !is_ignored(error),
+    });
     let first =
         sources.find(|source| source.as_ref().err().is_none_or(ImportError::may_be_transient));
     Ok(first.transpose()?.is_some())

@@ -38,10 +38,15 @@ use crate::{
     audit::AuditTimer,
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
-    datadir::{contents, pool_names, pools::PoolSet, scrub_file::ScrubFileWriter, snapshot},
+    datadir::{
+        contents, pool_names, pools::PoolSet, run_record, scrub_file::ScrubFileWriter, snapshot,
+    },
     discovery::DiscoveryServer,
     file_ops,
-    import::{known_files::KnownFiles, source::has_imported_files},
+    import::{
+        known_files::KnownFiles,
+        source::{has_imported_files, snapshot_paths},
+    },
     log,
     os::{
         allocator::HeapTrimmer,
@@ -366,7 +371,9 @@ impl ServerNode {
     fn may_move_back(&self) -> bool {
         let config = self.handles.shared.config().1;
         let is_standalone = config.replica.is_primary() && !config.cluster.has_control_plane();
-        self.pools.is_some() && is_standalone && has_imported_files(&config)
+        // The next start must find a file that the operator has put there.
+        let is_placed = run_record::replaced_snapshot(&snapshot_paths(&config)[1]).is_some();
+        self.pools.is_some() && is_standalone && !is_placed && has_imported_files(&config)
     }
 
     /// Schedules a final snapshot. The node shuts down after it, or at once on a later SIGINT.
@@ -556,7 +563,7 @@ impl ServerNode {
         self.check_pool_names();
         if shared.integrity.has_unlinked_pool() {
             // Any pools that the next start finds lack the data of the snapshots.
-            if let Err(error) = file_ops::optional(KnownFiles::read(&config).replace(&[])) {
+            if let Err(error) = file_ops::optional(KnownFiles::read(&config).disown()) {
                 tracing::warn!("The record of written snapshots cannot be updated: {error}");
             }
         } else if self.synced_pools().is_some()

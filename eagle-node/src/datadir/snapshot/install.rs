@@ -48,16 +48,14 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
     preserve_unless_own(&newest, known.contains(&newest))
         .map_err(|error| with_path(&error, "keep", &newest))?;
     let is_alias_known = known.contains(&alias);
-    let mut record = |added: Option<&Path>| {
-        let files = loadable_files(config).into_iter().filter(|file| known.contains(file));
-        let files: Vec<PathBuf> = files.chain(added.map(Path::to_owned)).collect();
+    let mut record = |added: &[PathBuf]| {
         // A snapshot to another disk must succeed while that of `dir` is full.
-        if let Err(error) = known.replace(&files) {
+        if let Err(error) = known.update(&loadable_files(config), added, false) {
             tracing::warn!("The record of written snapshots cannot be updated: {error}");
         }
     };
     // A crash may leave the old or the new file under each name.
-    record(Some(temp));
+    record(&[temp.to_owned()]);
     eagle_pmem::reached!("snapshot_written");
     // With `snapshot-dir .`, it may have replaced `dump.rdb` before it fails.
     rename_and_rotate(temp, &newest, config.snapshot_keep)
@@ -71,7 +69,7 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
         tracing::error!("'{}' is out of date, and cannot be replaced: {error}", alias.display());
     }
     aof::update(&newest, config, aof);
-    record(None);
+    record(&[]);
     run_record::note_own_snapshot(config);
     Ok(())
 }

@@ -156,6 +156,19 @@ fn only_a_replica_takes_over_a_used_url() {
 }
 
 #[test]
+fn a_snapshot_that_survives_its_volume_does_not_hide_the_backup() {
+    // The backup has a later write.
+    let (store, snapshots) = (TestStore::new(), new_dir());
+    let options = format!("--snapshot-dir {}", snapshots.path().display());
+    let server = store.start(&new_dir(), &options, "ok");
+    run(server.address(), "SET a old; SAVE; SET a new");
+    stop(server, "TERM");
+    assert!(store.launch(&new_dir(), &options, ServerProcess::start_at).is_none());
+    let server = store.start(&new_dir(), &(options + " --restore-if-empty yes"), "ok");
+    assert_eq!(call(server.address(), "GET a"), "new");
+}
+
+#[test]
 fn retention_deletes_only_old_objects_with_and_without_a_stream() {
     // Other files stay. With `backup-interval 0` there are no segments, until that is changed.
     let store = TestStore::new();

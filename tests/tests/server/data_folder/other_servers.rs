@@ -203,6 +203,8 @@ fn each_stop_updates_the_files_of_redis_while_its_originals_exist() {
         let copy = new_folder();
         copy_files(folder.path(), "dump.rdb", copy.path());
         assert_eq!(call(&start(&copy, &["--pool", "none"]), "GET stop"), saved);
+        // As `cp -r` of the folder does.
+        shell(folder.path(), "touch -d 2020-01-01 *", folder.path());
     }
 }
 

@@ -52,7 +52,7 @@ fn a_snapshot_that_is_not_imported_stops_each_start() {
             "crash" => run_in(&folder, other),
             "in place" => run_in(&folder, "cp -p dump.rdb upload; cp -p upload dump.rdb"),
             "damaged" => run_in(&folder, "head -c -2000 dump.rdb >upload; mv upload dump.rdb"),
-            "0.4.0" => run_in(&folder, &format!("{other}; sed -i 's/ {{.*//' eagle.pools")),
+            "0.4.0" => run_in(&folder, &format!("sed -i 's/ {{.*//' eagle.pools; {other}")),
             "full disk" => run_in(&folder, &format!("{other}; echo 1 >eagle.lock")),
             _ => run_in(&folder, PUT_BACK),
         }
@@ -74,14 +74,47 @@ fn a_replica_keeps_a_snapshot_that_was_put_back() {
     let ((folder, server), port) = (flushed_server(), free_port().to_string());
     assert_eq!(call(&server, &format!("REPLICAOF 127.0.0.1 {port}")), "OK");
     stop(server);
-    run_in(&folder, PUT_BACK);
-    let (file, server) = (files_in(&folder.path().join("snapshots"), ""), start(&folder, &[]));
+    fs::write(folder.path().join("dump.rdb"), snapshot("backup")).expect("a file");
+    let server = start(&folder, &[]);
     assert!(server.wait_for_log("dump.rdb' is not loaded"));
     assert_eq!(call(&server, "REPLICAOF NO ONE"), "OK");
     drop(server);
     let server = start(&folder, &[]);
     assert_eq!([call(&server, "DBSIZE"), call(&server, "SAVE")], ["0", "OK"]);
-    assert!(files_in(folder.path(), "-unloaded-") == file);
+    assert!(files_in(folder.path(), "-unloaded-") == [snapshot("backup")]);
+}
+
+#[test]
+fn a_snapshot_that_an_earlier_start_has_seen_counts_when_it_is_put_back() {
+    // A later one has replaced it meanwhile.
+    let (folder, server) = flushed_server();
+    run_in(&folder, "cp dump.rdb backup");
+    stop(server);
+    let server = start(&folder, &[]);
+    assert_eq!(call(&server, "SAVE"), "OK");
+    drop(server);
+    run_in(&folder, "mv backup dump.rdb");
+    assert!(try_start(&folder, &[]).is_none());
+}
+
+#[test]
+fn the_own_snapshot_never_stands_in_for_missing_pools() {
+    // Neither a stop without them nor new attributes make it one that was put there.
+    for (is_running, script) in
+        [(true, "true"), (false, "chmod 444 dump.rdb"), (false, "ln dump.rdb x")]
+    {
+        let (folder, mut server) = flushed_server();
+        assert_eq!(call(&server, "SET key friday"), "OK");
+        let hide = || run_in(&folder, "mkdir -p away; mv shard-* away");
+        is_running.then(hide);
+        RawClient::connect(server.address()).send(&[b"SHUTDOWN", b"NOSAVE"]);
+        server.wait(TIMEOUT).expect("it ends");
+        (!is_running).then(hide);
+        run_in(&folder, script);
+        assert!(try_start(&folder, &[]).is_none(), "{script}");
+        run_in(&folder, "mv away/* .");
+        assert_eq!(call(&start(&folder, &[]), "GET key"), "friday", "{script}");
+    }
 }
 
 #[test]

@@ -32,6 +32,7 @@ const ROWS: &str = "\
 | pools, the record of 0.4.0, other.rdb | --load-snapshot other.rdb | pools | other.rdb |
 | pools, the record of 0.4.0, their snapshot | | pools | |
 | pools, the record of 0.4.0, dump.rdb | | refuses to start | |
+| pools, dump.rdb, the record of 0.4.0 | | pools | dump.rdb |
 | pools | --pool none | refuses to start | |
 | pools | --save --appendonly no | pools | |
 | their record | | refuses to start | |
@@ -39,7 +40,8 @@ const ROWS: &str = "\
 | their record | --save --appendonly no | refuses to start | |
 | their record | --replicaof HOST PORT | nothing | |
 | their record, their snapshot | | refuses to start | |
-| their record, dump.rdb | | dump.rdb | |
+| their record, dump.rdb | | refuses to start | |
+| the record of 0.4.0, dump.rdb | | dump.rdb | |
 | their record, other.rdb | --load-snapshot other.rdb | other.rdb | |
 | pools, one of them missing | | refuses to start | |
 | pools, one of them older | | refuses to start | |
@@ -65,6 +67,7 @@ const ROWS: &str = "\
 | other.rdb, dump.rdb | --load-snapshot other.rdb | other.rdb | dump.rdb |
 | dump.rdb | --replicaof HOST PORT | nothing | dump.rdb |
 | other.rdb, its unfinished import | | other.rdb | |
+| other.rdb, dump.rdb, its unfinished restore | --load-snapshot other.rdb | dump.rdb | other.rdb |
 | damaged other.rdb, its unfinished import, dump.rdb | --load-snapshot dump.rdb | dump.rdb | |";
 const MANIFEST: &str = "appendonlydir/appendonly.aof.manifest";
 
@@ -96,7 +99,11 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
         "nothing" => {}
         "their record" => copy_files(newer.path(), "eagle.pools", dir),
         "the record of 0.4.0" => {
-            shell(newer.path(), r#"cut -d ' ' -f 1,2 eagle.pools >"$0"/eagle.pools"#, dir);
+            shell(
+                newer.path(),
+                r#"sleep 0.02; cut -d ' ' -f 1,2 eagle.pools >"$0"/eagle.pools"#,
+                dir,
+            );
         }
         "pools" => copy_files(newer.path(), "*.pool", dir),
         "their snapshot" => copy_files(newer.path(), "snapshots dump.rdb *.known", dir),
@@ -113,9 +120,10 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
         "unreadable appendonlydir" => {
             symlink("appendonlydir", dir.join("appendonlydir")).expect("a link");
         }
-        "its unfinished import" => {
+        "its unfinished import" | "its unfinished restore" => {
             copy_files(newer.path(), "*.pool", dir);
-            write("eagle.importing", b"other.rdb");
+            let file = if item.ends_with("import") { "other.rdb" } else { "./dump.rdb" };
+            write("eagle.importing", file.as_bytes());
         }
         "dump.rdb" | "snapshots/dump.rdb" | "other.rdb" | "dump-summary.dfs" => {
             write(item, &snapshot(item));
