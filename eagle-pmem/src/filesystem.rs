@@ -15,6 +15,8 @@ use std::{
 
 /// The magic numbers of copy-on-write file systems (`statfs(2)`).
 const COPY_ON_WRITE: [i64; 4] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0x3434];
+/// Those of the other local file systems: ext4, XFS, F2FS and tmpfs.
+const OTHER_LOCAL: [i64; 4] = [0xef53, 0x5846_5342, 0xf2f5_2010, 0x0102_1994];
 /// The size of the block sharing probe: a multiple of every file system's block size.
 const PROBE_BYTES: usize = 64 << 10;
 
@@ -91,6 +93,16 @@ pub fn free_bytes(file: &File) -> io::Result<u64> {
 pub fn free_bytes_from_blocks(available: u64, total: u64, block_bytes: u64) -> u64 {
     const AMPLE_BYTES: u64 = 1 << 48;
     if total == 0 { AMPLE_BYTES } else { available.saturating_mul(block_bytes) }
+}
+
+/// Whether the file is on a local file system that has hardly any free space.
+#[must_use]
+pub fn is_full_local_disk(file: &File) -> bool {
+    /// A copy-on-write file system may report this much that it cannot use.
+    const UNUSABLE_BYTES: u64 = 256 << 20;
+    let is_local = |kind| COPY_ON_WRITE.contains(&kind) || OTHER_LOCAL.contains(&kind);
+    file_system(file).is_ok_and(|stat| is_local(stat.f_type))
+        && free_bytes(file).is_ok_and(|bytes| bytes < UNUSABLE_BYTES)
 }
 
 /// Whether an error code says that a file system lacks an operation, which no retry changes.

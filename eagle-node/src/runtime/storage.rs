@@ -31,6 +31,10 @@
 //! A successful sync only counts if it certainly started after the preceding writes ended.
 //! One whose chain was broken by a short write, or split (see [`super::ring`]), is repeated.
 //!
+//! NFS reports a failed write-back only once, and maybe to a later write. So a failed write after
+//! unsynced ones counts as a failed sync, unless a full local disk explains it. For the same reason
+//! a sync is not reported while a write through the page cache is in flight.
+//!
 //! The file grows through a separate descriptor. The kernel reports a failed write-back once per
 //! descriptor, and growing must not consume the error that the commit's sync should see.
 //!
@@ -129,6 +133,8 @@ pub(super) struct PoolIo {
     /// covered. Writes from before startup count as one.
     plain_writes: u64,
     plain_writes_synced: u64,
+    /// How many had started when the last one succeeded.
+    plain_writes_done: u64,
     write: Option<PendingWrite>,
     sync: Option<PendingSync>,
     growth: Option<PendingGrowth>,
@@ -151,6 +157,10 @@ struct PendingWrite {
     syncs_itself: bool,
     /// It must go through the page cache.
     must_use_cache: bool,
+    /// Earlier writes were not synced when it began.
+    follows_unsynced: bool,
+    /// Its error may be theirs.
+    may_have_lost_earlier: bool,
     in_flight: usize,
     no_progress: u32,
     retries: usize,
@@ -262,6 +272,7 @@ impl PoolIo {
             replicated_bytes: 0,
             plain_writes,
             plain_writes_synced,
+            plain_writes_done: plain_writes,
             write,
             sync,
             growth,
@@ -304,6 +315,8 @@ impl PoolIo {
                     is_direct: false,
                     syncs_itself: false,
                     must_use_cache: false,
+                    follows_unsynced: self.plain_writes_done > self.plain_writes_synced,
+                    may_have_lost_earlier: false,
                     in_flight: 0,
                     no_progress: 0,
                     retries: 0,
@@ -521,7 +534,8 @@ impl PoolIo {
         let write = self.write.as_mut().expect("a piece is of a write");
         let piece = &mut write.pieces[number];
         write.in_flight -= 1;
-        match piece.fault.take().map_or(result, Err) {
+        let fault = piece.fault.take();
+        match fault.map_or(result, Err) {
             Ok(written @ 1..) => {
                 // A direct write must start at a page boundary, also after a short write.
                 let is_short = write.is_direct && (written as u64) < piece.left;
@@ -550,7 +564,13 @@ impl PoolIo {
                     write.error.get_or_insert(libc::EIO);
                 }
             }
-            Err(code) => write.error = Some(code),
+            Err(code) => {
+                // An injected ENOSPC stands for a full local disk.
+                let is_full = code == libc::ENOSPC
+                    && (fault.is_some() || eagle_pmem::is_full_local_disk(&self.growth_file));
+                write.may_have_lost_earlier |= write.follows_unsynced && !is_full;
+                write.error = Some(code);
+            }
         }
     }
 
@@ -586,6 +606,8 @@ impl PoolIo {
                 if write.syncs_itself {
                     let sync = self.sync.as_mut().expect("the write is to be synced");
                     sync.state = SyncState::Completed(Ok(()));
+                } else {
+                    self.plain_writes_done = self.plain_writes;
                 }
                 self.write = None;
                 self.finished.push_back((StorageOpKind::Write, Ok(())));
@@ -598,6 +620,8 @@ impl PoolIo {
         }
         match self.sync.as_ref().map(|sync| sync.state) {
             Some(SyncState::Due) => self.start_sync(ring, faults),
+            Some(SyncState::Completed(Ok(())))
+                if self.write.as_ref().is_some_and(|it| it.follows_unsynced && !it.is_direct) => {}
             Some(SyncState::Completed(result)) => {
                 self.sync = None;
                 self.finished.push_back((StorageOpKind::Sync, result));
@@ -612,12 +636,16 @@ impl PoolIo {
         // In a split chain the sync has run, and its error may be that of earlier writes.
         let has_failed_sync = write.needs_sync
             && matches!(self.sync, Some(PendingSync { state: SyncState::Completed(Err(_)), .. }));
-        let Some(code) = has_failed_sync.then_some(libc::EIO).or(write.error) else {
+        let Some(mut code) = has_failed_sync.then_some(libc::EIO).or(write.error) else {
             return self.continue_write(ring, faults);
         };
-        if !has_failed_sync && let Some(delay) = write.rewind() {
-            let error = std::io::Error::from_raw_os_error(code);
-            tracing::warn!("A write to shard {}'s pool is repeated: {error}", self.core.0);
+        let (shard, error) = (self.core.0, std::io::Error::from_raw_os_error(code));
+        if write.may_have_lost_earlier {
+            tracing::error!("Unsynced writes to shard {shard}'s pool may have failed: {error}");
+            // The core would repeat a write that lacks space.
+            code = libc::EIO;
+        } else if !has_failed_sync && let Some(delay) = write.rewind() {
+            tracing::warn!("A write to shard {shard}'s pool is repeated: {error}");
             write.in_flight = 1;
             return ring.sleep(RETRY_TAG, delay);
         }

@@ -23,7 +23,7 @@ pub struct FaultInjector {
 pub enum StorageFault {
     /// Each sync starts this many milliseconds late.
     DelaySync(u64),
-    /// Writes fail with this errno.
+    /// Writes fail with this errno. `ENOSPC` stands for a full local disk.
     FailWrite(i32),
     /// Only half of a write's first piece is written; the rest follows on the retry.
     ShortWrite,

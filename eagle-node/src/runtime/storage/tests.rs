@@ -17,6 +17,7 @@ on_both_backends!(
     a_write_and_an_earlier_sync_are_in_flight_together,
     a_short_write_is_done_in_full_before_its_sync,
     errors_are_reported_once_and_a_failed_write_has_no_sync,
+    a_failed_write_after_unsynced_ones_is_final,
     a_scrub_read_returns_the_file_contents,
     short_reads_are_continued,
     the_file_grows_by_zeros,
@@ -233,6 +234,8 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync(backend: IoBackend) {
     fixture.start(StorageOp::Sync);
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Sync, Err(libc::EIO))]);
     fixture.faults.clear();
+    fixture.start(StorageOp::Sync);
+    fixture.run_until_idle();
     fixture.storage.file = File::open("/proc/self/exe").expect("this test").into();
     fixture.start(StorageOp::Write {
         ranges: vec![0..4096, 8192..1 << 16],
@@ -240,6 +243,24 @@ fn errors_are_reported_once_and_a_failed_write_has_no_sync(backend: IoBackend) {
         is_urgent: true,
     });
     assert_eq!(fixture.run_until_idle(), [(StorageOpKind::Write, Err(libc::EBADF))]);
+}
+
+fn a_failed_write_after_unsynced_ones_is_final(backend: IoBackend) {
+    // The core repeats a write that lacks space. It may after a sync, and on a full local disk.
+    let mut fixture = StorageFixture::new(backend, 1 << 16);
+    let mut result = |fault: Option<i32>, sync| {
+        fault.into_iter().for_each(|code| fixture.faults.set(StorageFault::FailWrite(code), None));
+        fixture.start(write(0..4096, sync));
+        let result = fixture.run_until_idle()[0].1;
+        fixture.faults.clear();
+        result
+    };
+    assert_eq!(result(None, true), Ok(()));
+    assert_eq!(result(Some(libc::EDQUOT), false), Err(libc::EDQUOT));
+    assert_eq!(result(Some(libc::EDQUOT), false), Err(libc::EDQUOT));
+    assert_eq!(result(None, false), Ok(()));
+    assert_eq!(result(Some(libc::ENOSPC), false), Err(libc::ENOSPC));
+    assert_eq!(result(Some(libc::EDQUOT), false), Err(libc::EIO));
 }
 
 fn a_scrub_read_returns_the_file_contents(backend: IoBackend) {
