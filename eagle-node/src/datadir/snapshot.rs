@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The file is only renamed once it is complete and synced (`install`), so a crash leaves the
-//! previous snapshot.
+//! previous snapshot. A core completes its part only once its pool is synced up to the cut.
 //!
 //! The values are read from the shards' logs, whose files are called *pools*. Invariant: a shard's
 //! old records are only retained until its part is written, or until the shard needs the space. In

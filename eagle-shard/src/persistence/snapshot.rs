@@ -30,7 +30,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use eagle_pmem::{CheckpointBlocks, LogView, MappedCheckpoint, RecallSignal};
+use eagle_pmem::{CheckpointBlocks, LogPosition, LogView, MappedCheckpoint, RecallSignal};
 
 use crate::{
     DamagedKey,
@@ -156,6 +156,12 @@ impl Shard {
     #[must_use]
     pub fn snapshot_in_progress(&self) -> Option<u64> {
         self.snapshot_job.is_some().then_some(self.snapshot_number)
+    }
+
+    /// The position of its cut, once all of its index can be taken.
+    #[must_use]
+    pub fn complete_snapshot_position(&self) -> Option<LogPosition> {
+        self.snapshot_job.as_ref().filter(|job| job.is_complete).map(|job| job.cut_position)
     }
 
     /// Takes the next bytes of the index, if there are at least `min_bytes` or it is complete. Also

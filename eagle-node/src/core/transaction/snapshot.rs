@@ -10,6 +10,10 @@
 //! All keys are locked as for `FLUSHALL` ([`crate::core::transaction::coordinator`]), so on every
 //! shard the cut falls entirely before or after each command and transaction.
 //!
+//! A core holds the end of its part back until its pool is synced up to the cut. A start prefers
+//! the pools, so after a power failure they must have all that a saved snapshot has. No transaction
+//! spans the cut, so once all pools have synced it, none before it can be rolled back.
+//!
 //! While a script is past `busy-reply-threshold`, clients' snapshot commands are refused. An
 //! automatic snapshot starts once the script has finished.
 //!
@@ -22,7 +26,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use eagle_pmem::test_hooks::sizes;
+use eagle_pmem::{LogPosition, test_hooks::sizes};
 use eagle_resp::Reply;
 use eagle_shard::SnapshotCut;
 
@@ -223,9 +227,17 @@ impl Core {
         {
             return self.engine.shard.abort_snapshot();
         }
+        let is_saved = !is_last_copy && !self.shared.replicas.is_full_sync_snapshot(number);
         let mut send_piece = |piece| actions.snapshot.push(SnapshotPart { number, piece });
         if let Some(cut) = self.engine.shard.take_snapshot_cut() {
             send_piece(SnapshotPiece::Cut(cut, self.shared.libraries.load().clone()));
+        }
+        if let Some(cut) = self.engine.shard.complete_snapshot_position()
+            && is_saved
+            && self.engine.gate.commits_need_file_io()
+            && self.engine.gate.synced_to() < cut
+        {
+            return self.await_snapshot_sync(number, cut);
         }
         if let Some((bytes, is_last_chunk)) =
             self.engine.shard.take_snapshot_bytes(sizes::SNAPSHOT_INDEX_BYTES_MIN.get())
@@ -233,6 +245,18 @@ impl Core {
             send_piece(SnapshotPiece::Index(bytes, is_last_chunk));
         }
         self.engine.background_due = true;
+    }
+
+    /// Has the pool synced up to the cut of a snapshot, which fails if the pool cannot be written.
+    fn await_snapshot_sync(&mut self, number: u64, cut: LogPosition) {
+        if self.engine.storage.is_disk_full {
+            tracing::warn!("The snapshot fails: shard {} cannot write to its pool", self.id.0);
+            self.shared.snapshots.abort(number);
+        } else if !self.engine.storage.is_sync_requested(cut) {
+            self.engine.storage.request_sync(cut);
+            // The next turn starts it.
+            self.engine.background_due = true;
+        }
     }
 
     /// The node-wide ID of a local client that has requested a final snapshot, and so *holds* the

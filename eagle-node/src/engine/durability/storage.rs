@@ -169,6 +169,11 @@ impl StorageOperations {
         self.sync_wanted_to = self.sync_wanted_to.max(position);
     }
 
+    /// Whether that has been requested.
+    pub(crate) fn is_sync_requested(&self, position: LogPosition) -> bool {
+        self.sync_wanted_to >= position
+    }
+
     /// The position up to which commits have started.
     fn started_position(&self, watermarks: DurableWatermarks) -> LogPosition {
         self.writing.as_ref().map_or(watermarks.written, |writing| writing.position)

@@ -53,7 +53,7 @@ pub(crate) struct CheckpointCut {
 
 /// A checkpoint, or the index of a snapshot, that is being written.
 pub(crate) struct CheckpointJob {
-    cut_position: LogPosition,
+    pub(crate) cut_position: LogPosition,
     pub(crate) blocks: CheckpointBlocks,
     /// The size of the blocks that were taken last, and may still be being written.
     taken_bytes: usize,
