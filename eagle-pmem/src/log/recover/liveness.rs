@@ -83,13 +83,15 @@ impl Log {
         if is_full && !scan.ordinals.contains_key(&id) {
             scan.ordinals.clear();
         }
+        let checkpointed = scan.checkpointed.get(&id).map(|it| (it.used_bytes, it.record_count));
         let ordinals = scan.ordinals.entry(id).or_insert_with(|| {
-            let used = self.extents.get(id).used_bytes;
+            let (used, covered) = (self.extents.get(id).used_bytes, checkpointed.unwrap_or((0, 0)));
             let records = self.extents.records_start(id)..self.extents.records_end(id);
             self.read_bytes_ahead(records.clone());
-            // All `used` bytes must be valid, and no more are read.
-            let mut reader = ExtentReader::new(self, id, Some(used), Some(used));
-            let mut ordinals = HashMap::new();
+            let mut ordinals = HashMap::from_iter(self.checkpointed_versions(id, covered));
+            // All `used` bytes must be valid, and no more are read. The versions are the scan's.
+            let mut reader = ExtentReader::new(self, id, Some(used), Some(used))
+                .skip_checkpointed(covered.0, covered.1);
             loop {
                 match reader.read_next(self) {
                     ReadStep::Record { offset, version } => {
@@ -103,5 +105,27 @@ impl Log {
             ordinals
         });
         ordinals.get(&offset.raw()).copied().unwrap_or(0)
+    }
+
+    /// The offsets and versions of the records that a checkpoint covers, given their size and
+    /// count. The first damaged gap counts as all that are missing. A reader would have to guess
+    /// their number in an extent without a seal, and could place old records after newer ones.
+    fn checkpointed_versions(&self, id: ExtentId, (bytes, count): (u64, u64)) -> Vec<(u64, u64)> {
+        let base = self.extents.get(id).version_base;
+        let mut reader = ExtentReader::new(self, id, Some(bytes), Some(bytes));
+        let (mut versions, mut found, mut first_gap) = (Vec::new(), 0, None);
+        loop {
+            match reader.read_next(self) {
+                ReadStep::Record { offset, .. } => {
+                    versions.push((offset.raw(), base + found));
+                    found += self.read_in_place(offset).ordinal_count();
+                }
+                ReadStep::Gap { .. } => first_gap = first_gap.or(Some(versions.len())),
+                ReadStep::ExtentEnd(_) => break,
+            }
+        }
+        let after_gap = versions.iter_mut().skip(first_gap.unwrap_or(usize::MAX));
+        after_gap.for_each(|(_, version)| *version += count.saturating_sub(found));
+        versions
     }
 }
