@@ -391,6 +391,8 @@ pub struct Log {
     /// The position of the last commit, and the committed pages whose write has not started.
     committed_position: LogPosition,
     unwritten_ranges: Vec<Range<u64>>,
+    /// The position at which records other than sync markers last got their checksums.
+    last_record_position: LogPosition,
     dead_bitmaps: DeadBitmaps,
     sampler: ExtentSampler,
     /// The state of the superblock, if the log has one.
@@ -466,6 +468,7 @@ impl Log {
             stage: None,
             committed_position: LogPosition::default(),
             unwritten_ranges: Vec::new(),
+            last_record_position: LogPosition::default(),
             dead_bitmaps: DeadBitmaps::new(config.extent_bytes),
             sampler: ExtentSampler::default(),
             superblock_state: None,

@@ -41,7 +41,7 @@ mod freed;
 
 use self::freed::FreedExtents;
 use crate::extent::ExtentId;
-use crate::log::SequenceMark;
+use crate::log::{PinnedBytes, SequenceMark};
 use crate::offset::LogPosition;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -141,6 +141,12 @@ pub(crate) struct LogSyncState {
     /// Whether the log has appended a *sync marker* (a record with the durable state) since the
     /// durable state last changed.
     pub(crate) is_sync_marker_current: bool,
+    /// The position that the last sync marker declares durable.
+    pub(crate) recorded_to: LogPosition,
+    /// The end of the first marker that declares those records durable.
+    pub(crate) marker_end: LogPosition,
+    /// Extents of which pages are being written again, and the position of that write.
+    pub(crate) rewrites: Vec<(LogPosition, PinnedBytes)>,
     /// Runs whose headers are not synced yet, oldest first.
     unsynced_runs: VecDeque<UnsyncedRun>,
     /// Body extents of runs with synced headers, whose first pages are still to be written.

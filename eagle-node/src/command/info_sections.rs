@@ -369,6 +369,8 @@ fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "eagle_commit_latency_us_p99", us(99.0));
     write_stat(text, metrics, &stats::COMMITTED_BYTES);
     write_stat(text, metrics, &stats::SYNCS);
+    write_stat(text, metrics, &stats::SYNCS_UNRECORDED);
+    write_stat(text, metrics, &stats::SYNC_STALLS);
     write_stat(text, metrics, &stats::GROWTHS_FAILED);
     write_stat(text, metrics, &stats::POOL_BYTES);
     write_field(text, "eagle_pool_allocated_bytes", metrics.pool_allocated_bytes);
@@ -387,6 +389,7 @@ fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::SCRUB_FILE_PASSES);
     write_stat(text, metrics, &stats::SCRUB_FILE_BYTES);
     write_stat(text, metrics, &stats::SCRUB_DAMAGED);
+    write_stat(text, metrics, &stats::SCRUB_REPAIRED);
     write_stat(text, metrics, &stats::UNVERIFIED_BYTES);
     write_stat(text, metrics, &stats::DAMAGED_EXTENTS);
     write_stat(text, metrics, &stats::DAMAGED_KEYS);

@@ -57,6 +57,7 @@ impl Core {
             requests_in_flight: self.requests_in_flight(),
             storage: storage.clone(),
             syncs_in_flight,
+            syncs_unrecorded: u64::from(self.shard().has_unrecorded_sync()),
             pool_mode: self.pool_mode(),
             pmem_protection: self.shard().persistence_domain().protection(),
             pmem: self.shard().pmem_stats(),

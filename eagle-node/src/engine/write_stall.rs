@@ -1,5 +1,5 @@
 //! Write stalls: writers wait for memory, or for space in the pool (the shard's log file), that is
-//! about to be freed ([`crate::engine::admission`]).
+//! about to be freed ([`crate::engine::admission`]), or for a sync that is overdue.
 //!
 //! ```text
 //!  a writer finds no space ─▶ the shard's writers wait, readers continue ─▶ space is freed ─▶ writers resume
@@ -11,6 +11,7 @@
 //! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
 //! | memory, or `pool-size-max` | other shards have evicted | 1 s; then they proceed anyway |
 //! | the physical budget | the node is within it | 1 s, or 5 s at the hard limit (`engine::memory_pressure`) |
+//! | a sync that is overdue | no unsynced write is five seconds old | no limit (`engine::durability::sync_lag`) |
 //! | with tiering: memory, or compaction | data has moved to the disk, or compaction has caught up | 1 s; the same |
 //!
 //! Writers wait as if a reader had locked all keys ([`crate::engine::locks`]), so each
@@ -107,7 +108,7 @@ impl ShardEngine {
     }
 
     /// Stalls all writers if `waits`. Returns `waits`.
-    fn stall_writers_if(&mut self, waits: bool, now: TurnTime) -> bool {
+    pub(super) fn stall_writers_if(&mut self, waits: bool, now: TurnTime) -> bool {
         if waits && self.write_stall.since_us.is_none() {
             let space = &mut self.write_stall;
             (space.since_us, space.poll_us) = (Some(now.mono_us), now.mono_us);
@@ -141,7 +142,7 @@ impl ShardEngine {
             && may_wait_longer_for_space(&self.shard, waited_us)
             || lacks_memory && waited_us < MEMORY_WAIT_US_MAX
             || self.awaits_physical_memory(waited_us);
-        if waits && !is_stuck {
+        if waits && !is_stuck || self.is_sync_lag_excessive() {
             // A pause is acknowledged only after the writes that wait here.
             self.shard.eviction_enabled = !is_paused || !is_quiescent;
             self.poll_for_space(now);

@@ -184,6 +184,7 @@ impl Log {
             cursor.checksummed_to = cursor.next;
             cursor.extend_fast_path(0, &self.mapping);
             self.mark_dirty(range);
+            self.last_record_position = self.position;
         }
     }
 

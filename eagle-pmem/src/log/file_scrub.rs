@@ -8,9 +8,10 @@
 //!
 //! ```text
 //!  next_file_scrub_range ─▶ pages of one extent ─▶ the caller reads them ─▶ find_mismatch
+//!                                     the next write has them again ◀─ repair_file ◀─┘
 //! ```
 //!
-//! Only sealed, fully synced extents in memory are compared. Nothing writes to one until it is
+//! Only sealed, fully synced extents in memory are compared. Nothing changes one until it is
 //! freed, which is checked when the read completes. The header, records and seal (end marker) are
 //! compared; the bytes after them are left over from earlier uses, and differ between memory and
 //! file. Memory is verified by its own scrub ([`Log::scrub`]), which reads through the page cache
@@ -19,7 +20,9 @@
 use super::Log;
 use crate::domain::PersistenceDomain;
 use crate::extent::{ExtentId, ExtentState};
-use crate::layout::{PAGE_BYTES, SEAL_BYTES};
+use crate::layout::{ExtentHeader, PAGE_BYTES, RECORD_ALIGN, SEAL_BYTES};
+use crate::mapping::fault;
+use crate::offset::PoolOffset;
 use std::ops::Range;
 
 /// The position of a file scrub.
@@ -98,6 +101,56 @@ impl Log {
             .zip(bytes)
             .position(|(memory, file)| memory != file)
             .map(|at| start + at as u64)
+    }
+
+    /// Has the pages that were requested last, from `start` on, written again by the next
+    /// [`Log::begin_write`]. Returns false if memory cannot supply them. A record that is damaged
+    /// there too then counts as [damaged](Log::is_damaged).
+    pub fn repair_file(&mut self, cursor: &FileScrubCursor, start: u64) -> bool {
+        let (id, pages) = (ExtentId::from_index(cursor.extent), start..cursor.next_offset);
+        if !self.is_still_mirrored(cursor) {
+            return false;
+        }
+        let all = self.extents.start_offset(id)..self.mirrored_end(id);
+        self.forget_probes(&all);
+        if self.file_mapped.contains(id.raw()) {
+            // Otherwise the kernel could replace verified pages by those of the file.
+            fault::copy_on_write(self.readable_prefix(pages.clone()));
+        }
+        if let Err(offset) = self.verify_pages(id, &pages) {
+            offset.into_iter().for_each(|offset| self.suspect_damage(offset));
+            return false;
+        }
+        // If the extent were freed before the write, its released memory would reach the file.
+        let records = self.extents.records_start(id)..self.extents.records_end(id);
+        let (Some(pin), Some(sync)) = (self.pin_bytes(self.bytes(records)), &mut self.durability)
+        else {
+            return false;
+        };
+        self.position.advance(RECORD_ALIGN as u64);
+        sync.rewrites.push((self.position, pin));
+        self.unwritten_ranges.push(pages);
+        true
+    }
+
+    /// Verifies an extent in memory up to the end of these pages. The error has the first invalid
+    /// record, unless that is the header or the seal.
+    fn verify_pages(&self, id: ExtentId, pages: &Range<u64>) -> Result<(), Option<PoolOffset>> {
+        let (start, end) = (self.extents.start_offset(id), self.extents.records_end(id));
+        let mut at = self.extents.records_start(id);
+        if pages.start == start {
+            let header = self.try_bytes(start..at).and_then(<[u8]>::first_chunk).ok_or(None)?;
+            ExtentHeader::parse(header).or(Err(None))?;
+        }
+        let limit = self.extents.records_limit(id) + SEAL_BYTES as u64;
+        while at < pages.end && at <= end {
+            let offset = PoolOffset::from_byte_offset(at);
+            let invalid = Some(offset).filter(|_| at < end);
+            let record = self.parse_readable(at..limit).or(Err(invalid))?;
+            record.verify(&self.hasher, self.extents.get(id).seed, offset).or(Err(invalid))?;
+            at += record.stored_bytes() as u64;
+        }
+        Ok(())
     }
 
     fn is_mirrored(&self, id: ExtentId, sequence: u64) -> bool {
@@ -199,5 +252,35 @@ mod tests {
             log.delete(offset);
         }
         assert!(pass(&log, &file).0.is_empty(), "the extent is freed");
+    }
+
+    #[test]
+    fn only_intact_memory_repairs_the_file() {
+        // The extent is freed before the write, which must still find its bytes.
+        let config = LogConfig { extent_bytes: EXTENT, ..LogConfig::new(5, 64 << 20) };
+        let mut file = vec![0; crate::layout::SUPERBLOCKS_BYTES];
+        let (mut log, mut scan) = Log::from_image(&file, config, None).unwrap();
+        assert!(log.scan_next(&mut scan).is_none());
+        log.end_scan(scan);
+        write(&mut log, &mut file);
+        let records = [(); 3].map(|()| append(&mut log, 60_000));
+        write(&mut log, &mut file);
+        log.set_resident_limit(0);
+        let mut cursor = FileScrubCursor::default();
+        let pages = log.next_file_scrub_range(&mut cursor, EXTENT as u64).unwrap();
+        assert!(log.repair_file(&cursor, pages.start));
+        log.mark_dead(records[0]);
+        while log.release_memory() {}
+        log.commit_without_write(false);
+        let (position, ranges) = log.begin_write();
+        assert!(ranges[0] == pages && position > log.synced_position());
+        assert!(log.bytes(pages.clone()) == &file[pages.start as usize..pages.end as usize]);
+        log.finish_write(position);
+
+        let pages = log.next_file_scrub_range(&mut cursor, EXTENT as u64).unwrap();
+        let byte = records[1].byte_offset() + 50_000;
+        log.mapping.bytes_mut(byte..byte + 1)[0] ^= 4;
+        assert!(!log.repair_file(&cursor, pages.start));
+        assert!(!log.has_unwritten_commits() && log.is_damaged(records[1]));
     }
 }

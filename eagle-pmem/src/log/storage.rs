@@ -15,6 +15,7 @@
 //! never promised to be durable.
 
 mod dax;
+mod sync_marker;
 
 use super::{AppendTarget, Log, pin::ExtentChange};
 use crate::error::PoolError;
@@ -95,6 +96,7 @@ impl Log {
         }
         if let Some(sync) = &mut self.durability {
             sync.written(position);
+            sync.rewrites.retain(|(written_by, _)| *written_by > position);
         }
     }
 
@@ -535,28 +537,6 @@ impl Log {
         for run in sync.unsynced_runs() {
             (run.head + 1..run.head + run.run_len)
                 .for_each(|body| subtract_range(&mut self.dirty_ranges, first_page(body)));
-        }
-    }
-
-    /// Appends a marker with the sync progress, if that has changed and the open extent has space.
-    pub(super) fn append_sync_marker(&mut self) {
-        let Some(sync) = self.durability.as_ref().filter(|sync| !sync.is_sync_marker_current)
-        else {
-            return;
-        };
-        let bytes = sync.synced.to_bytes();
-        let value: &[&[u8]] = &[&bytes];
-        let parts = RecordParts {
-            tag: meta::SYNC_MARKER,
-            ..RecordParts::new(RecordKind::Meta, &[], value)
-        };
-        let cursor = &self.append_cursors[AppendTarget::Appended as usize];
-        if cursor.is_closed() || cursor.remaining() < parts.bytes() as u64 {
-            return;
-        }
-        self.append_internal(&parts);
-        if let Some(sync) = &mut self.durability {
-            sync.is_sync_marker_current = true;
         }
     }
 

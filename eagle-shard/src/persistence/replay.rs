@@ -543,12 +543,15 @@ impl Shard {
             self.log.write_quarantine(damage, self.now.0 / 1000)
         };
         let quarantine = quarantine.map_err(ReplayError::Quarantine)?;
+        // Any crash can leave such bytes, so a start does not depend on their copy.
+        let copied = self.log.set_dropped_aside(&replay.scan.report().dropped, self.now.0 / 1000);
+        let dropped_copy = copied.map_err(|error| error.to_string()).transpose();
         self.log.upgrade_format().map_err(ReplayError::Upgrade)?;
         let (report, id_max) = self.log.end_scan(replay.scan);
         // The crash may have happened before a superblock copy recorded the version.
         self.log.require_format_version(replay.format_version);
         self.collection_id_max = self.collection_id_max.max(id_max);
-        self.recovery_report = RecoveryReport { quarantine, ..report };
+        self.recovery_report = RecoveryReport { dropped_copy, quarantine, ..report };
         self.read_tail_for_indexes(true);
         self.start_relation_scan();
         Ok(())

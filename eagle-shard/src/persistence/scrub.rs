@@ -10,6 +10,9 @@
 //! layer supplies its contents at the same rate. With tiering, an extent that is only in the file
 //! is loaded, verified as a whole, and dropped again.
 //!
+//! A damaged range of the file is written again if memory is intact. A record that is damaged in
+//! memory, or has no copy there, makes its key [damaged](super::damage), which a replica can heal.
+//!
 //! After a pass, each part pauses for the period.
 
 use std::{collections::HashSet, ops::Range};
@@ -33,6 +36,8 @@ pub struct ScrubStats {
     /// Corrupt records, and file ranges that differed from memory or were unreadable, each counted
     /// once.
     pub damaged: u64,
+    /// Ranges of the file that were written again from memory, and synced.
+    pub repaired: u64,
     /// Completed passes over the used and synced part of the file.
     pub file_passes: u64,
     /// Bytes of the file compared with memory.
@@ -197,8 +202,9 @@ impl Shard {
     }
 
     /// Compares the file's bytes from `start`, as requested by [`Shard::next_scrub_range`], with
-    /// memory, or records why they cannot be read.
-    pub fn compare_file(&mut self, start: u64, bytes: Result<&[u8], String>) {
+    /// memory, or records why they cannot be read. Returns whether they are damaged, and part of
+    /// the next write. Call [`Shard::count_repair`] once that is synced.
+    pub fn compare_file(&mut self, start: u64, bytes: Result<&[u8], String>) -> bool {
         // The caller has faulted the range in, even if it has left memory meanwhile.
         let len = bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         self.log.release_cold_pages_near(start..start + len);
@@ -207,19 +213,26 @@ impl Shard {
         match bytes {
             Ok(bytes) => {
                 scrub.stats.file_bytes += bytes.len() as u64;
-                if let Some(byte) = log.find_mismatch(&scrub.file_cursor, start, bytes) {
-                    scrub.record_damage(byte, sequence, || {
-                        "the file has not what was written there".to_owned()
-                    });
-                }
+                let Some(byte) = log.find_mismatch(&scrub.file_cursor, start, bytes) else {
+                    return false;
+                };
+                scrub.record_damage(byte, sequence, || {
+                    "the file has not what was written there".to_owned()
+                });
             }
             Err(reason) if log.is_still_mirrored(&scrub.file_cursor) => {
                 scrub.record_damage(start, sequence, || {
                     format!("the file cannot be read there: {reason}")
                 });
             }
-            Err(_) => {}
+            Err(_) => return false,
         }
+        self.log.repair_file(&scrub.file_cursor, start)
+    }
+
+    /// Counts a repair of the file that is synced.
+    pub fn count_repair(&mut self) {
+        self.scrubber.stats.repaired += 1;
     }
 }
 

@@ -113,6 +113,23 @@ impl Shard {
         }
     }
 
+    /// See [`eagle_pmem::Log::has_unrecorded_sync`].
+    #[must_use]
+    pub fn has_unrecorded_sync(&self) -> bool {
+        self.log.has_unrecorded_sync()
+    }
+
+    /// See [`eagle_pmem::Log::wants_sync_for_marker`].
+    #[must_use]
+    pub fn wants_sync_for_marker(&self) -> bool {
+        self.log.wants_sync_for_marker()
+    }
+
+    /// See [`eagle_pmem::Log::record_sync`].
+    pub fn record_sync(&mut self) -> bool {
+        self.log.record_sync()
+    }
+
     /// Whether the log cannot advance past a written commit until a sync that starts now has
     /// finished.
     #[inline]

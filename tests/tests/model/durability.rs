@@ -195,9 +195,9 @@ fn only_clients_that_require_a_sync_wait_for_one() {
     // Syncs never complete. For each combination of node mode and connection mode, only the
     // connections that require a sync get no reply.
     for (seed, configured) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
-        let mut sim = sim_node(seed, 2, configured, 3);
-        sim.syncs_stalled = vec![true; 2];
         for mode in [None, Some(SyncMode::Always), Some(SyncMode::EverySec), Some(SyncMode::No)] {
+            let mut sim = sim_node(seed, 2, configured, 3);
+            sim.syncs_stalled = vec![true; 2];
             let at = sim.connect(seed as usize % 2);
             if let Some(mode) = mode {
                 assert_eq!(sim.request(at, &["CLIENT", "DURABILITY", mode.name()]), ok());
@@ -242,7 +242,7 @@ fn a_syncing_reader_waits_for_unsynced_writes_of_others() {
 #[test]
 fn everysec_syncs_about_once_a_second() {
     // Ten simulated seconds of writes cause about ten syncs, and there are none once everything is
-    // synced.
+    // synced and that is recorded.
     let mut sim = sim_node(6, 1, SyncMode::EverySec, 2);
     let at = sim.connect(0);
     for key in 0..10_000 {
@@ -252,8 +252,114 @@ fn everysec_syncs_about_once_a_second() {
     assert!((9..=12).contains(&sim.syncs[0]), "{} syncs", sim.syncs[0]);
     assert!(sim.run_until(3_000, |sim| sim.cores[0].engine.is_storage_settled()));
     let before = sim.syncs[0];
-    (0..5_000).for_each(|_| sim.step());
-    assert_eq!(sim.syncs[0], before, "nothing is to be synced");
+    (0..10_000).for_each(|_| sim.step());
+    assert_eq!(sim.syncs[0], before + 1, "only its marker is to be synced");
+}
+
+#[test]
+fn an_idle_shard_records_its_last_sync() {
+    // So a start finds the damage in the last write. In every mode, that takes one more sync.
+    let modes = [SyncMode::Always, SyncMode::EverySec, SyncMode::No];
+    for (seed, mode) in (0..6).zip(modes.into_iter().cycle()) {
+        let mut sim = sim_node(seed, 1, mode, 2);
+        let (at, mut rng) = (sim.connect(0), fastrand::Rng::with_seed(seed));
+        assert_eq!(sim.request(at, &["SET", "key", "the last value"]), ok());
+        sim.request(at, &["WAITAOF", "1", "0", "0"]);
+        let before = sim.syncs[0];
+        (0..10_000).for_each(|_| sim.step());
+        assert_eq!(sim.syncs[0], before + 1, "{mode:?}");
+        let byte = memmem::find(&sim.power_loss_image(0, &mut rng), b"the last value");
+        sim.flip_bit(0, byte.expect("it is synced") as u64, 1);
+        let error = sim.restart(&Config::default(), false, &mut rng).expect_err("it is damage");
+        assert!(error.contains("accept-damage"), "{error}");
+    }
+}
+
+#[test]
+fn a_snapshot_waits_until_the_pools_have_its_writes() {
+    // One shard cannot sync. The transaction would be rolled back on both without its part.
+    for seed in 0..4 {
+        let mut sim = sim_node(seed, 2, SyncMode::No, 5);
+        sim.process.writes_files = true;
+        let at = sim.connect(0);
+        assert_eq!(sim.request(at, &["MSET", "a", "1", "b", "2", "c", "3", "d", "4"]), ok());
+        sim.syncs_stalled[1] = true;
+        sim.send(at, &encode(&[b"SAVE"]));
+        assert!(!sim.run_until(2_000, |sim| !sim.process.files.is_empty()));
+        sim.syncs_stalled[1] = false;
+        assert!(sim.run_until(2_000, |sim| !sim.process.files.is_empty()));
+        let mut rng = fastrand::Rng::with_seed(seed);
+        sim.restart(&Config::default(), false, &mut rng).expect("a restart");
+        let at = sim.connect(0);
+        assert_eq!(sim.request(at, &["DBSIZE"]), RespValue::Integer(4));
+    }
+}
+
+#[test]
+fn a_snapshot_fails_while_its_writes_find_no_space() {
+    // It would otherwise wait until someone frees space.
+    let mut sim = sim_node(1, 1, SyncMode::No, 1);
+    sim.process.writes_files = true;
+    let at = sim.connect(0);
+    assert_eq!(sim.request(at, &["SET", "first", "v"]), ok());
+    (0..400).for_each(|_| sim.step());
+    sim.stalled[0] = true;
+    assert_eq!(sim.request(at, &["SET", "key", "v"]), ok());
+    sim.send(at, &encode(&[b"SAVE"]));
+    (0..400).for_each(|_| sim.step());
+    assert!(sim.fail_io(0, StorageOpKind::Write, 28));
+    assert!(sim.run_until(400, |sim| sim.connection(at).received.ends_with(b"says why\r\n")));
+}
+
+/// Writes a key every ten turns until that gets no reply. Returns the turn of the last reply.
+fn write_until_stalled(sim: &mut SimNode, at: ClientHandle, key: &str) -> u64 {
+    let limit = sim.turn + 10_000;
+    loop {
+        let (len, turn) = (sim.connection(at).received.len(), sim.turn);
+        assert!(turn < limit, "writes to {key} do not stop");
+        sim.send(at, &encode(&[b"SET", key.as_bytes(), b"later"]));
+        if !sim.run_until(3_000, |sim| sim.connection(at).received.len() > len) {
+            return turn;
+        }
+        (0..10).for_each(|_| sim.step());
+    }
+}
+
+#[test]
+fn writers_wait_once_a_write_is_unsynced_for_five_seconds() {
+    // Readers get even the key that a writer waits for. The other shard is only affected after a
+    // common transaction, because a rollback of that would take its later writes.
+    for (seed, key, is_shared) in [(0, "a", false), (1, "a", false), (2, "b", true)] {
+        let mut sim = sim_node(seed, 2, SyncMode::EverySec, 2);
+        let [writer, reader] = [0, 1].map(|core| sim.connect(core));
+        sim.syncs_stalled[1] = true;
+        let start = sim.turn;
+        let first: &[&str] =
+            if is_shared { &["MSET", "a", "1", "b", "1"] } else { &["SET", "a", "1"] };
+        assert_eq!(sim.request(writer, first), ok());
+        let ms = write_until_stalled(&mut sim, writer, key) - start;
+        assert!((4_500..5_000).contains(&ms), "seed {seed}: writes are acknowledged for {ms} ms");
+        assert_eq!(sim.request(reader, &["GET", key]), RespValue::Bulk(b"later".to_vec()));
+        if !is_shared {
+            assert_eq!(sim.request(reader, &["SET", "b", "1"]), ok());
+        }
+        let len = sim.connection(writer).received.len();
+        sim.syncs_stalled[1] = false;
+        assert!(sim.run_until(1_000, |sim| sim.connection(writer).received.len() > len));
+    }
+}
+
+#[test]
+fn writes_after_a_transaction_with_a_failed_shard_end_within_five_seconds() {
+    // They can never become durable, so they are refused instead of waiting.
+    let mut sim = sim_node(1, 2, SyncMode::EverySec, 2);
+    let at = sim.connect(0);
+    sim.syncs_stalled[1] = true;
+    assert_eq!(sim.request(at, &["MSET", "a", "1", "b", "1"]), ok());
+    (0..1_500).for_each(|_| sim.step());
+    assert!(sim.fail_io(1, StorageOpKind::Sync, 5));
+    assert_eq!(sim.request(at, &["SET", "b", "2"]), ok());
+    assert!(sim.run_until(3_500, |sim| sim.cores[0].engine.has_storage_failed()));
 }
 
 #[test]

@@ -613,6 +613,38 @@ fn corrupt_bytes_are_quarantined_before_they_are_dropped() {
 }
 
 #[test]
+fn what_a_start_drops_is_set_aside() {
+    // No marker follows the last commit. Only the three newest files stay.
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("shard-00.pool");
+    restore(FORMAT_VERSION_BASE, &path);
+    let mut shard = load(&path, false).expect("a pool");
+    while shard.load_progress().is_some() {
+        commit(&mut shard, &path);
+    }
+    for line in ["SET x kept", "SET y unreadable", "SET z readable-too"] {
+        execute_line(&mut shard, 0, line);
+    }
+    commit(&mut shard, &path);
+    let mut file = fs::read(&path).expect("a pool");
+    let at = memchr::memmem::find(&file, b"unreadable").expect("the value");
+    file[at] ^= 4;
+    fs::write(&path, &file).expect("a file");
+    for nth in 0..5 {
+        let mut shard = load(&path, false).expect("it looks like an unfinished write");
+        assert_eq!(execute_line(&mut shard, 0, "EXISTS x y z"), ":1\r\n");
+        let copy = shard.recovery_report().dropped_copy.clone().expect("a loss");
+        let (copy, _) = copy.expect("the disk has space");
+        assert_eq!(copy, path.with_extension(format!("dropped-{}", NOW.0 / 1000 + nth)));
+        let [stored] = &read_quarantine(&copy).expect("a file")[..] else { panic!("one range") };
+        assert!(stored.byte < at as u64 && file[stored.byte as usize..].starts_with(&stored.bytes));
+        assert!(memchr::memmem::find(&stored.bytes, b"readable-too").is_some());
+        let files = fs::read_dir(dir.path()).expect("a directory").count() as u64;
+        assert_eq!(files, 2 + nth.min(2));
+    }
+}
+
+#[test]
 fn a_damaged_record_leaves_no_member_twice_in_a_set() {
     // The record that removed `m1` is lost, which revives the one before it. `m1` has meanwhile
     // joined another record. One copy is removed, and stays so at the next start.

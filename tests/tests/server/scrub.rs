@@ -1,5 +1,5 @@
-//! Tests the scrub: it detects corruption in memory or in the file while a node serves, and has no
-//! false positives.
+//! Tests the scrub: it detects corruption in memory or in the file while a node serves, repairs the
+//! file, and has no false positives.
 
 use std::{fs::File, os::unix::fs::FileExt};
 
@@ -14,7 +14,7 @@ use eagle_tests::{
 };
 
 #[test]
-fn a_bit_flip_in_storage_is_detected() {
+fn a_bit_flip_in_storage_is_repaired() {
     // The simulator checks on every read that nothing is reported early. Keys are overwritten until
     // most extents have been reused, and then a bit is flipped in a sealed extent.
     for seed in first_seeds(5, 0..20) {
@@ -58,7 +58,9 @@ fn a_bit_flip_in_storage_is_detected() {
         assert!(sim.run_until(50_000, |sim| found(sim) > 0), "seed {seed}: it is found");
         let before = passes(&sim);
         assert!(sim.run_until(50_000, |sim| passes(sim) > before + 1), "seed {seed}: it continues");
-        assert_eq!(found(&sim), 1, "seed {seed}: once");
+        let stats = sim.cores[0].shard().scrub_stats();
+        assert_eq!((stats.damaged, stats.repaired), (1, 1), "seed {seed}: once");
+        assert!(sim.power_loss_image(0, &mut rng)[offset..].starts_with(needle.as_bytes()));
     }
 }
 
@@ -78,9 +80,9 @@ fn wait_above(conn: &mut RawClient, name: &str, least: u64) {
 }
 
 #[test]
-fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
+fn a_byte_that_changes_in_the_file_under_a_server_is_repaired() {
     // The server rereads the file although it has the data in memory. Nothing is reported while the
-    // file is intact. The changed byte is then counted and logged once.
+    // file is intact. The changed byte is then counted, logged and written again.
     let node = ServerProcess::eagledb(&[
         "--pool",
         "file",
@@ -127,7 +129,9 @@ fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
     );
     assert!(node.wait_for_log(&message), "{}", node.log());
     assert_eq!(node.log().matches(&message).count(), 1, "{}", node.log());
-    assert_eq!(conn.call(&["GET", "needle"]), RespValue::Bulk(needle.to_vec()), "memory has it");
+    wait_above(&mut conn, "eagle_scrub_repaired", 0);
+    assert!(std::fs::read(&path).expect("a pool")[offset as usize - 2..].starts_with(needle));
+    assert_eq!(conn.call(&["GET", "needle"]), RespValue::Bulk(needle.to_vec()));
 }
 
 #[test]

@@ -221,9 +221,9 @@ fn acknowledged_writes_survive_a_graceful_shutdown() {
 
 #[test]
 fn a_slow_sync_delays_only_clients_that_require_it() {
-    // Syncs take an hour. Reads, PING and writes under everysec are served meanwhile, and WAITAOF
-    // reports no sync. A connection that requires a sync gets no reply.
-    let (node, mut conn) = file_node(&["--shards", "2"]);
+    // Syncs take an hour. Reads, PING and writes that need no sync are served meanwhile, and
+    // WAITAOF reports no sync. A connection that requires a sync gets no reply.
+    let (node, mut conn) = file_node(&["--shards", "2", "--sync", "no"]);
     assert_eq!(conn.call(&["SET", "before", "1"]), ok());
     assert_eq!(conn.call(&["DEBUG", "STORAGE", "DELAY-SYNC", "3600000"]), ok());
     for key in 0..100 {

@@ -216,6 +216,10 @@ stat_table! {
             "Times that a sync was due while the previous one was in flight.");
     SYNCS_IN_FLIGHT = stat(|s| s.syncs_in_flight).info("aof_pending_bio_fsync")
         .shard_gauge("eagle_syncs_in_flight", "Syncs in flight.");
+    SYNCS_UNRECORDED = stat(|s| s.syncs_unrecorded).info("eagle_syncs_unrecorded");
+    SYNC_STALLS = stat(|s| s.storage.sync_stalls).info("eagle_sync_stalls")
+        .shard_counter("eagle_sync_stalls_total",
+            "Times that writers had to wait, because writes were unsynced for five seconds.");
     GROWTHS_FAILED = stat(|s| s.storage.growths_failed).info("eagle_growths_failed")
         .health(&["pool.growths_failed"])
         .shard_counter("eagle_pool_growths_failed_total", "Times that the pool could not grow.");
@@ -230,7 +234,7 @@ stat_table! {
     RECOVERY_TORN_BYTES = stat(|s| s.recovery.torn_bytes).info("eagle_recovery_torn_bytes")
         .health(&["recovery.torn_bytes"])
         .shard_gauge("eagle_recovery_torn_bytes",
-            "Bytes of torn writes dropped at startup. They were never reported as durable.");
+            "Bytes of unfinished transactions and extents that were dropped at startup.");
     RECOVERY_DAMAGED = stat(|s| s.recovery.damaged).info("eagle_recovery_damaged")
         .health(&["recovery.damaged"])
         .shard_gauge("eagle_recovery_damaged_places", "Damaged regions found at startup.");
@@ -261,6 +265,9 @@ stat_table! {
         .health(&["pool.scrub_damaged"])
         .shard_counter("eagle_scrub_damaged_total",
             "Damaged records, and regions of the pool file that differ from memory.");
+    SCRUB_REPAIRED = stat(|s| s.scrub.repaired).info("eagle_scrub_repaired")
+        .shard_counter("eagle_scrub_repaired_total",
+            "Damaged regions of the pool file that were written again from memory.");
     UNVERIFIED_BYTES = stat(|s| s.unverified_bytes).info("eagle_unverified_bytes");
     DAMAGED_EXTENTS = stat(|s| s.damaged_extents).info("eagle_damaged_extents");
     DAMAGED_KEYS = stat(|s| s.damaged_keys.len() as u64).info("eagle_damaged_keys")

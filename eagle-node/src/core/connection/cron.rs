@@ -181,6 +181,8 @@ impl Core {
         self.engine.publish_scrub_progress();
         self.engine.publish_pool_sizes();
         self.engine.advance_set_version(now);
+        self.engine.record_last_sync(now);
+        self.engine.limit_sync_lag(now);
         self.publish_write_count();
         self.engine.refresh_replication_stream();
         self.engine.gate.replicas.request_heartbeat();

@@ -432,6 +432,8 @@ pub struct StatsSnapshot {
     pub storage: StorageStats,
     /// Syncs in flight.
     pub syncs_in_flight: u64,
+    /// Pools that have not recorded their last sync yet.
+    pub syncs_unrecorded: u64,
     /// The storage medium of its pool (the shard's log file): `none`, `file`, `dax` or
     /// `dax-emulated`.
     pub pool_mode: &'static str,
@@ -540,7 +542,8 @@ impl StatsSnapshot {
         }
         add_fields!(self, other; slowlog_len clients blocked_clients subscribers watched_keys
             clients_memory requests_in_flight syncs_in_flight pool_bytes snapshot_pinned_bytes
-            pool_allocated_bytes cold disk_waiting disk_read_us unverified_bytes damaged_extents);
+            pool_allocated_bytes cold disk_waiting disk_read_us unverified_bytes damaged_extents
+            syncs_unrecorded);
         self.damaged_keys.extend_from_slice(&other.damaged_keys);
         self.last_slowlog_entry = self.last_slowlog_entry.max(other.last_slowlog_entry);
         for (spike, addend) in self.latency_events.iter_mut().zip(other.latency_events) {
@@ -568,7 +571,7 @@ impl StatsSnapshot {
         self.lacks_memory |= other.lacks_memory;
         self.recovery.add(other.recovery);
         self.scrub.passes = self.scrub.passes.min(other.scrub.passes);
-        add_fields!(self.scrub, other.scrub; bytes records damaged file_bytes);
+        add_fields!(self.scrub, other.scrub; bytes records damaged repaired file_bytes);
         self.scrub.file_passes = self.scrub.file_passes.min(other.scrub.file_passes);
     }
 

@@ -164,10 +164,11 @@ impl Core {
     /// replicas. It is sent once they are, or at the end of `window_us` (monotonic microseconds),
     /// but not before its start. A sync is started immediately.
     pub fn report_synced_in_window(&mut self, window_us: Range<u64>) -> ReportPayload {
+        let end = self.engine.position_before_idle_markers();
         let (replicas, level) = (&mut self.engine.gate.replicas, DurabilityLevel::Synced);
         let durable_position = DurablePosition {
             replica_batch: replicas.batch_for_read(std::iter::empty(), true, level),
-            ..DurablePosition::new(self.engine.shard.log_position(), level)
+            ..DurablePosition::new(end, level)
         };
         replicas.request(durable_position);
         if self.engine.gate.commits_need_file_io() {

@@ -11,6 +11,8 @@ pub(crate) mod scrub;
 mod stall_reserve;
 pub mod stats;
 pub mod storage;
+mod sync_lag;
+mod sync_marker;
 pub(crate) mod sync_round;
 mod unsynced;
 

@@ -137,11 +137,15 @@ impl ShardEngine {
             "Shard {core} has {keys} keys: it has loaded {records} records of {extents} \
              extents{beyond}"
         );
-        if report.torn_bytes > 0 {
-            tracing::info!(
-                "Shard {core} dropped {} bytes of an unfinished write at the end of its pool. No \
-                 reply had promised them",
-                report.torn_bytes
+        if let Some(copy) = &report.dropped_copy {
+            let bytes: u64 = report.dropped.iter().map(|range| range.end - range.start).sum();
+            let copy = match copy {
+                Ok((path, copied)) => format!("{} has {copied} of them", path.display()),
+                Err(reason) => format!("They cannot be set aside: {reason}"),
+            };
+            tracing::warn!(
+                "Shard {core} dropped {bytes} bytes at the end of its pool. They look like an \
+                 unfinished write or transaction. {copy}"
             );
         }
         for damage in &report.damage {

@@ -4,12 +4,15 @@
 //!
 //! ```text
 //!  a read is due ─▶ Read ─▶ direct I/O into a runtime buffer ─▶ compare with memory ─▶ log differences
+//!                                                  the next read ◀─ sync ◀─ write the range again ◀─┘
 //! ```
 //!
 //! One read is in flight at a time, paced by `scrub-mb-per-second`. An idle core checks the time
 //! ten times a second and then catches up. No reply waits for the scrubber.
 
 use std::ops::Range;
+
+use eagle_pmem::LogPosition;
 
 use crate::{
     engine::{
@@ -31,6 +34,8 @@ const PASS_INTERVAL_US: u64 = 1_000_000;
 pub(crate) struct Scrubber {
     reading: Option<Range<u64>>,
     next_read_us: u64,
+    /// The range that is being written again, and the position that must be synced for it.
+    repair: Option<(Range<u64>, LogPosition)>,
 }
 
 impl Scrubber {
@@ -48,6 +53,19 @@ impl ShardEngine {
         // Not during recovery or shutdown.
         if !may_start || self.recovery != RecoveryPhase::Open || self.draining {
             return;
+        }
+        if let Some((range, position)) = &state.repair {
+            if self.gate.synced_to() < *position {
+                return;
+            }
+            tracing::warn!(
+                "Shard {} has repaired the bytes {:#x} to {:#x} of its pool from memory",
+                self.id.0,
+                range.start,
+                range.end
+            );
+            self.shard.count_repair();
+            state.repair = None;
         }
         let Some(range) = self.shard.next_scrub_range(READ_BYTES_MAX, now.unix) else {
             state.next_read_us = now.mono_us + PASS_INTERVAL_US;
@@ -72,7 +90,10 @@ impl ShardEngine {
     pub(crate) fn on_scrub_read(&mut self, bytes: Result<&[u8], i32>) {
         let range = self.scrubber.reading.take().expect("a completed read was in flight");
         let bytes = bytes.map_err(|code| std::io::Error::from_raw_os_error(code).to_string());
-        self.shard.compare_file(range.start, bytes);
+        if self.shard.compare_file(range.start, bytes) {
+            self.storage.request_sync(self.shard.log_position());
+            self.scrubber.repair = Some((range, self.shard.log_position()));
+        }
         self.log_scrub_damage();
     }
 

@@ -15,6 +15,8 @@ pub struct StorageStats {
     pub syncs: u64,
     /// How often a sync became due while the previous one was in flight.
     pub syncs_delayed: u64,
+    /// How often writers had to wait, because the syncs had fallen behind.
+    pub sync_stalls: u64,
     /// Failed attempts to grow.
     pub growths_failed: u64,
     /// Bytes returned to the file system.
@@ -29,6 +31,7 @@ impl StorageStats {
         self.bytes += other.bytes;
         self.syncs += other.syncs;
         self.syncs_delayed += other.syncs_delayed;
+        self.sync_stalls += other.sync_stalls;
         self.growths_failed += other.growths_failed;
         self.punched_bytes += other.punched_bytes;
     }

@@ -34,6 +34,7 @@
 //! - Any sync error is permanent, and so is a write error that outlasts the runtime's retries. A
 //!   later successful sync would prove nothing (Rebello et al., "Can Applications Recover from
 //!   fsync Failures?", ATC 2020), so `server::pool_repair` restarts the server.
+//! - If syncs fall behind, writers wait (`sync_lag`).
 //! - A failure to grow is not permanent: the log refuses writes that need space, and the core
 //!   retries, first with a smaller increment.
 //! - If hole punching fails, the file retains the space.
@@ -51,6 +52,8 @@ use crate::{
             commit_gate::{DurabilityLevel, DurablePosition, DurableWatermarks},
             stall_reserve::StallReserve,
             stats::StorageStats,
+            sync_lag::SyncLag,
+            sync_marker::IdleMarker,
             unsynced::UnsyncedRanges,
         },
         latency_events::LatencyEvent,
@@ -85,6 +88,8 @@ pub(crate) struct StorageOperations {
     is_growing: bool,
     is_growing_stage: bool,
     pub(super) stall_reserve: StallReserve,
+    pub(super) idle_marker: IdleMarker,
+    pub(super) lag: SyncLag,
     is_punching: bool,
     punching_bytes: u64,
     /// Whether a reply of the next commit waits only for the write.
@@ -106,7 +111,7 @@ pub(crate) struct StorageOperations {
     pub(crate) is_disk_full: bool,
     /// Whether any pool of the node was unlinked, as of the last turn.
     pub(crate) has_unlinked_pool: bool,
-    stats: StorageStats,
+    pub(super) stats: StorageStats,
 }
 
 /// The write in flight.
@@ -449,14 +454,15 @@ impl ShardEngine {
             || storage.writing.is_none() && unblocks_progress()
     }
 
-    /// With `everysec`, whether a second has passed since the last sync. The same after another
-    /// pool has failed: only a sync shows whether this one needs a repair too.
+    /// With `everysec`, whether a second has passed since the last sync. The same for a sync
+    /// marker, and after another pool has failed: only a sync shows whether this one has too.
     fn is_periodic_sync_due(&self, now: TurnTime) -> bool {
         let watermarks = self.gate.storage_watermarks();
         let since_us = now.mono_us.saturating_sub(self.storage.last_sync_us);
         watermarks.written > watermarks.synced
             && since_us >= SYNC_EVERY_US
             && (self.sync_mode == SyncMode::EverySec
+                || self.shard.wants_sync_for_marker()
                 || self.shared.integrity.has_storage_failed.load(Ordering::Relaxed))
     }
 

@@ -125,6 +125,7 @@ fn advance(engine: &mut ShardEngine) {
 
 /// Asks the awaited shards to sync, once in a round.
 fn ask_shards(engine: &mut ShardEngine, has_direct_replies: bool) {
+    let is_overdue = engine.is_sync_lag_excessive();
     let (rounds, positions) = (&mut engine.rounds, &engine.shared.sync_positions);
     // A shard publishes its last sync before its failure.
     let is_lost =
@@ -132,7 +133,8 @@ fn ask_shards(engine: &mut ShardEngine, has_direct_replies: bool) {
     if positions.has_any_failed()
         && (has_direct_replies
             || engine.sync_mode == SyncMode::Always
-            || engine.transactions.awaits_sync())
+            || engine.transactions.awaits_sync()
+            || is_overdue)
         && rounds.awaited.iter().any(is_lost)
     {
         // The next start may roll back any later write on this shard too.

@@ -63,6 +63,19 @@ impl Log {
         sync.needs_sequence_mark = !scan.is_all_zeros && !self.domain.is_dax();
         // An advanced position makes the next commit due, although no record was appended.
         self.position.advance(RECORD_ALIGN as u64);
+        if scan.report.records > 0 {
+            // They are about to be synced, and the extent with their marker may be freed below.
+            self.last_record_position = self.position;
+        }
+        self.account_for_recovered_extents(&scan.unsealed_extents);
+        if was_unmapping {
+            self.unmap_unchanged_extents();
+        }
+        (scan.report, scan.collection_id_max)
+    }
+
+    /// Completes the accounting of all extents, and frees the sealed ones without live records.
+    fn account_for_recovered_extents(&mut self, unsealed: &[ExtentId]) {
         let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
         let payload = self.extents.payload_bytes();
         for id in ids {
@@ -79,16 +92,12 @@ impl Log {
                 extent.version_bytes = records.saturating_mul(RECORD_ALIGN as u64).min(data);
                 self.bytes_versions += extent.version_bytes;
             }
-            if extent.live_bytes == 0 && !scan.unsealed_extents.contains(&id) {
+            if extent.live_bytes == 0 && !unsealed.contains(&id) {
                 self.free_extent(id);
             }
         }
         // The least mean time since the records have died.
         self.bytes_died += self.bytes_used.saturating_sub(self.bytes_live) / 2;
-        if was_unmapping {
-            self.unmap_unchanged_extents();
-        }
-        (scan.report, scan.collection_id_max)
     }
 
     /// Drops an extent for good. Its invalidated header records the given kind.

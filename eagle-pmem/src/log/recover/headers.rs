@@ -33,6 +33,14 @@ use crate::offset::PoolOffset;
 use crate::sync::SyncPoint;
 use std::ops::Range;
 
+/// The result of [`Log::search_records`].
+pub(super) struct FoundRecords {
+    /// The last sync marker.
+    pub(super) sync_marker: Option<SyncPoint>,
+    /// The offset after the last valid record, and after the invalid ones that adjoin it.
+    pub(super) end: u64,
+}
+
 /// How far a sequence may exceed the highest one in any header and still be plausible, for extents
 /// that were opened since.
 const SEQUENCE_LEAD_MAX: u64 = 1 << 20;
@@ -325,7 +333,10 @@ impl Log {
             let has_trace = headerless.trace == HeaderTrace::Damaged;
             let is_durable_by_any = |sequence| {
                 is_durable(sequence, sync_marker)
-                    || is_durable(sequence, self.sync_marker_of_headerless(headerless.id, sequence))
+                    || is_durable(
+                        sequence,
+                        self.search_headerless(headerless.id, sequence).sync_marker,
+                    )
             };
             let is_damaged = match headerless.sequence {
                 Some(sequence) if headerless.trace == HeaderTrace::TruncatedRun => {
@@ -340,6 +351,8 @@ impl Log {
             };
             scan.headerless.push(*headerless);
             lost.extend(is_damaged.then_some(headerless.id));
+            let torn = headerless.sequence.filter(|sequence| *sequence > latest && !is_damaged);
+            scan.report.dropped.extend(torn.map(|it| self.headerless_bytes(headerless.id, it)));
         }
         let links = headers.valid.iter().map(|(_, header)| (header, true));
         let invalidated = headers.invalidated.iter().map(|(_, header)| (header, false));
@@ -386,36 +399,42 @@ impl Log {
         scan.report.damage.extend(damage);
     }
 
-    /// The last sync marker of an extent without a header.
-    fn sync_marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<SyncPoint> {
-        let range = self.extents.records_start(id)
-            ..self.extents.start_offset(id) + self.extents.extent_bytes();
-        self.last_sync_marker(range, ExtentSeed::new(self.extents.pool_id(), sequence))
+    /// The bytes of an extent without a header, up to the last record that has this sequence.
+    fn headerless_bytes(&self, id: ExtentId, sequence: u64) -> Range<u64> {
+        self.extents.start_offset(id)..self.search_headerless(id, sequence).end
     }
 
-    /// The last sync marker in this byte range of an extent, even after invalid records.
-    pub(super) fn last_sync_marker(
-        &self,
-        range: Range<u64>,
-        seed: ExtentSeed,
-    ) -> Option<SyncPoint> {
-        let (mut at, mut sync_marker) = (range.start, None);
+    /// Searches an extent without a header for the records that have this sequence.
+    fn search_headerless(&self, id: ExtentId, sequence: u64) -> FoundRecords {
+        let range = self.extents.records_start(id)
+            ..self.extents.start_offset(id) + self.extents.extent_bytes();
+        self.search_records(range, ExtentSeed::new(self.extents.pool_id(), sequence))
+    }
+
+    /// Searches this byte range of an extent for valid records, even after invalid ones.
+    pub(super) fn search_records(&self, range: Range<u64>, seed: ExtentSeed) -> FoundRecords {
+        let (mut at, mut found) =
+            (range.start, FoundRecords { sync_marker: None, end: range.start });
         let mut budget = CHECKSUM_BUDGET_EXTENTS * self.extents.extent_bytes();
         while at < range.end {
             let record = self.parse_next_readable(at..range.end).ok();
             let len = record.map_or(0, |record| record.stored_bytes() as u64);
             let Some(rest) = budget.checked_sub(len) else { break };
             budget = rest;
+            if at == found.end {
+                found.end += len;
+            }
             let offset = PoolOffset::from_byte_offset(at);
             match record.filter(|record| record.verify(&self.hasher, seed, offset).is_ok()) {
                 Some(record) => {
-                    sync_marker = parse_sync_marker(record).or(sync_marker);
+                    found.sync_marker = parse_sync_marker(record).or(found.sync_marker);
                     at += len;
+                    found.end = found.end.max(at);
                 }
                 None => at += RECORD_ALIGN as u64,
             }
         }
-        sync_marker
+        found
     }
 
     /// Gives a headerless extent an invalid header that marks it as used, so that its leftovers are

@@ -75,6 +75,8 @@ struct FoundMark {
 struct ExtentSurvey {
     /// The size of the records from its start, up to the first invalid one that was not durable.
     bytes: u64,
+    /// The size of what follows them and looks like records.
+    rest_bytes: u64,
     is_sealed: bool,
     /// The last sync marker.
     sync_marker: Option<SyncPoint>,
@@ -291,9 +293,9 @@ impl Log {
                         // A sync marker after invalid records shows that they were durable.
                         let rest = self.extents.records_start(id) + reader.used_bytes()
                             ..self.extents.records_limit(id);
-                        survey.sync_marker = self
-                            .last_sync_marker(rest, self.extents.get(id).seed)
-                            .or(survey.sync_marker);
+                        let found = self.search_records(rest.clone(), self.extents.get(id).seed);
+                        survey.sync_marker = found.sync_marker.or(survey.sync_marker);
+                        survey.rest_bytes = found.end - rest.start;
                     }
                     return survey;
                 }
@@ -354,19 +356,7 @@ impl Log {
         verdict: &RecoveryVerdict,
         scan: &mut RecoveryScan,
     ) {
-        let mut end = tail.end;
-        if let Some(cut) = verdict.truncate_before_mark.map(|mark| tail.marks[mark].at) {
-            end = Some(LogEnd {
-                truncate_at: Some(cut),
-                dropped_from: cut.0 + 1,
-                is_set_by_verdict: true,
-            });
-            scan.truncated_extent = Some(tail.ordered_extents[cut.0].0);
-        }
-        for mark in &verdict.discarded_marks {
-            let FoundMark { at, group_start, .. } = &tail.marks[*mark];
-            scan.discarded_ranges.extend(self.bytes_between(tail, *group_start, *at));
-        }
+        let (end, mut dropped) = (self.decide_end(tail, verdict, scan), Vec::new());
         for (at, (id, header)) in tail.ordered_extents.iter().enumerate() {
             let checkpointed = scan.checkpointed.get(id);
             if checkpointed.is_some_and(|checkpointed| checkpointed.is_sealed) {
@@ -388,6 +378,7 @@ impl Log {
             let durable_bytes = if is_decided { Some(0) } else { tail.durable_bytes(header) };
             if end.is_some_and(|end| at >= end.dropped_from) {
                 scan.drop_extent(self, *id, survey.bytes, durable_bytes);
+                dropped.push(self.surveyed_bytes(*id, survey, 0));
                 continue;
             }
             let cut = end.and_then(|end| end.truncate_at).filter(|(extent, _)| *extent == at);
@@ -398,6 +389,11 @@ impl Log {
             let valid_bytes = cut.map_or(survey.bytes, |(_, bytes)| bytes);
             scan.report.torn_bytes += survey.bytes.saturating_sub(valid_bytes);
             let is_damaged = durable_bytes.is_none_or(|bytes| bytes > valid_bytes);
+            // The originals of moved records are still there.
+            if !is_compacted(header) {
+                let kept = valid_bytes.max(durable_bytes.unwrap_or_default());
+                dropped.push(self.surveyed_bytes(*id, survey, kept));
+            }
             if valid_bytes == 0 && !is_damaged {
                 scan.dropped_extents.push(*id);
             } else {
@@ -412,11 +408,36 @@ impl Log {
                 scan.unsealed_extents.push(*id);
             }
         }
+        scan.report.dropped.splice(..0, dropped.into_iter().filter(|range| !range.is_empty()));
         if let Some(first) = tail.marks.first() {
             let epoch = tail.marks.iter().map(|found| found.mark.id.epoch).max();
             let (_, header) = &tail.ordered_extents[first.group_start.0];
             self.add_recovered_unstable(header.sequence, epoch.unwrap_or_default());
         }
+    }
+
+    /// Notes what a verdict discards, and returns where the log then ends.
+    fn decide_end(
+        &self,
+        tail: &TailSurvey,
+        verdict: &RecoveryVerdict,
+        scan: &mut RecoveryScan,
+    ) -> Option<LogEnd> {
+        for mark in &verdict.discarded_marks {
+            let FoundMark { at, group_start, .. } = &tail.marks[*mark];
+            scan.discarded_ranges.extend(self.bytes_between(tail, *group_start, *at));
+        }
+        let Some(cut) = verdict.truncate_before_mark.map(|mark| tail.marks[mark].at) else {
+            return tail.end;
+        };
+        scan.truncated_extent = Some(tail.ordered_extents[cut.0].0);
+        Some(LogEnd { truncate_at: Some(cut), dropped_from: cut.0 + 1, is_set_by_verdict: true })
+    }
+
+    /// The byte range of all that a survey has found after the first `kept` bytes of records.
+    fn surveyed_bytes(&self, id: ExtentId, survey: &ExtentSurvey, kept: u64) -> Range<u64> {
+        let start = self.extents.records_start(id);
+        start + kept..start + survey.bytes + survey.rest_bytes
     }
 
     /// The byte ranges of the pool between two log positions.

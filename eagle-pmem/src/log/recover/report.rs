@@ -75,6 +75,10 @@ pub struct RecoveryReport {
     /// The size of the valid records at the end that were dropped, because they follow an invalid
     /// one or are part of an incomplete atomic group.
     pub torn_bytes: u64,
+    /// All that was dropped at the end, valid or not, beginning where the log now ends.
+    pub dropped: Vec<Range<u64>>,
+    /// The file to which its beginning was copied and the size of that, or why it was not.
+    pub dropped_copy: Option<Result<(PathBuf, u64), String>>,
     /// The ranges that were durable but are invalid.
     pub damage: Vec<DamagedRange>,
     /// Valid records, indexed by kind.

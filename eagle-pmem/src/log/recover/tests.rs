@@ -335,3 +335,74 @@ fn a_torn_extent_is_no_damage_where_sequences_exceed_32_bits() {
         assert_eq!(open(&mut file).1, [1, 2, 3, 4]);
     }
 }
+
+/// The report of a recovery after one byte of a record has changed.
+fn report_with_bad_byte(file: &[u8], record: PoolOffset) -> crate::RecoveryReport {
+    let mut file = file.to_vec();
+    file[record.byte_offset() as usize + 30] ^= 1;
+    let (mut log, mut scan) = start_recovery(&file);
+    while log.scan_next(&mut scan).is_some() {}
+    log.end_scan(scan).0
+}
+
+#[test]
+fn a_recorded_sync_tells_damage_from_an_unfinished_write() {
+    // The marker fits after the records, or needs a new extent. It needs no marker itself.
+    for fills_extent in [false, true] {
+        let mut file = empty_pool();
+        let (mut log, _) = open(&mut file);
+        assert!(!log.record_sync(), "the pool is empty");
+        let records = [1, 2, 3].map(|value| append(&mut log, value));
+        if fills_extent {
+            let len = log.append_cursors[0].remaining() as usize - 40;
+            log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), len, |_| {});
+        }
+        write(&mut log, &mut file);
+        let ticket = log.begin_sync();
+        log.end_sync(ticket);
+        let report = report_with_bad_byte(&file, records[1]);
+        let [dropped] = &report.dropped[..] else { panic!("{report:?}") };
+        assert!(report.damage.is_empty() && dropped.start == records[1].byte_offset());
+        assert!(dropped.end > records[2].byte_offset() + 15_000);
+
+        assert!(log.record_sync() && log.has_unrecorded_sync() && log.wants_sync_for_marker());
+        settle(&mut log, &mut file);
+        assert!(!log.has_unrecorded_sync());
+        let report = report_with_bad_byte(&file, records[1]);
+        assert_eq!((report.damage.len(), report.dropped), (1, vec![]));
+    }
+}
+
+#[test]
+fn the_sync_of_a_recovery_is_recorded_too() {
+    // Each recovery frees the extent that has only the marker of the one before.
+    let mut file = empty_pool();
+    let (mut log, _) = open(&mut file);
+    let records = [1, 2, 3].map(|value| append(&mut log, value));
+    write(&mut log, &mut file);
+    for _ in 0..3 {
+        let (mut log, values) = open(&mut file);
+        assert!(values == [1, 2, 3] && log.record_sync());
+        settle(&mut log, &mut file);
+        assert!(!log.has_unrecorded_sync());
+        assert_eq!(report_with_bad_byte(&file, records[1]).damage.len(), 1);
+    }
+}
+
+#[test]
+fn damage_under_a_checkpoint_does_not_reorder_later_records() {
+    // The extent has no seal, so only the checkpoint tells how many records the gap had.
+    let mut file = empty_pool();
+    let (mut log, _) = open(&mut file);
+    let [damaged, old] = [1, 2].map(|value| append(&mut log, value));
+    settle(&mut log, &mut file);
+    let state = log.log_state();
+    let [first, second] = [3, 4].map(|value| append(&mut log, value));
+    settle(&mut log, &mut file);
+    file[damaged.byte_offset() as usize + 30] ^= 1;
+    let config = LogConfig { extent_bytes: EXTENT, ..LogConfig::new(5, 4 << 20) };
+    let (mut log, mut scan) = Log::from_image(&file, config, Some(&state)).unwrap();
+    let scanned = Vec::from_iter(std::iter::from_fn(|| Some(log.scan_next(&mut scan)?.version)));
+    assert_eq!([first, second].map(|it| log.recovered_version(&mut scan, it)), scanned[..]);
+    assert!(log.is_newer(&mut scan, scanned[0], old));
+}

@@ -107,7 +107,7 @@ impl Log {
     }
 
     /// The bytes of a range up to its first unreadable page.
-    pub(in crate::log) fn readable_prefix(&self, range: Range<u64>) -> &[u8] {
+    pub(crate) fn readable_prefix(&self, range: Range<u64>) -> &[u8] {
         self.try_bytes(range.clone()).unwrap_or_else(|| {
             let end = self.unreadable_pages(&range).next().map_or(range.end, |page| page.start);
             self.mapping.bytes(range.start..end.max(range.start))

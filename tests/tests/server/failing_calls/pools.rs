@@ -18,6 +18,7 @@ fn no_client_notices_one_failed_write() {
     let trial = Trial::new(Some("write data/shard-00.pool"));
     let mut node = trial.filled_node(0, "--shards 1");
     node.call("WAITAOF 1 0 0").unwrap();
+    wait_until("the last sync", || node.reports("persistence", "eagle_syncs_unrecorded:0"));
     trial.plan.armed(|| node.call(&format!("CLIENT DURABILITY always; {WRITE}"))).unwrap();
     assert!(trial.plan.has_fired());
     node.kill();

@@ -84,6 +84,17 @@ fn a_damaged_node_that_wins_an_election_sends_sound_replicas_no_full_sync() {
 }
 
 #[test]
+fn the_scrub_starts_the_healing_of_a_key_that_memory_lacks() {
+    // No command reads the key.
+    let group = restarted_group();
+    let primary = group.wait_for_replicas(2);
+    assert_eq!(group.call(primary, "DEBUG COLD NOW"), "OK");
+    damage(&group, primary);
+    assert_eq!(group.call(primary, "CONFIG SET scrub-period 0"), "OK");
+    await_healing(&group, primary);
+}
+
+#[test]
 fn nodes_that_are_all_damaged_keep_their_copies() {
     // Each has lost another key, and may take the others for sound at first. Once the primary's
     // key is written again, the replicas heal.
