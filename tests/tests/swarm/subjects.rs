@@ -98,6 +98,13 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
          durable-clients pmem flushes compaction checkpoint-bytes stalled-reader snapshot",
     ),
     subject(
+        "syncs",
+        SINGLE | REPLICAS,
+        "unsynced-power-loss folder-copy",
+        "save-before-power-loss hung-disk bad-byte exec scripts large-values flushes compaction \
+         checkpoint-bytes background-save disk-error slow-disk kill restart small-sizes",
+    ),
+    subject(
         "backups",
         ALL,
         "backup light-load",

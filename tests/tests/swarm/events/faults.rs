@@ -99,8 +99,9 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     }),
     event("unsynced-power-loss", ALL, EventOverlap::Alone, &[Outage], lose_unsynced_writes),
     event("disk-error", ALL, EventOverlap::Any, FAILING_DISK, |it| {
-        let fault =
-            ["FAIL-WRITE 5", "FAIL-WRITE 28", "FAIL-SYNC 5", "SHORT-WRITE"][it.rng.usize(..4)];
+        let faults =
+            ["FAIL-WRITE 5", "FAIL-WRITE 28", "FAIL-WRITE 122", "FAIL-SYNC 5", "SHORT-WRITE"];
+        let fault = faults[it.rng.usize(..faults.len())];
         storage_fault(it, fault, &[0, 50, 1200])
     }),
     event(
@@ -447,9 +448,14 @@ fn lose_unsynced_writes(it: &mut WorldServers<'_>) -> RuleResult {
     if syncs_each_second && it.hosts.len() == 1 && it.rng.bool() {
         it.sleep(&[3000]);
     } else if primaries.len() != expected
-        || !primaries.iter().all(|index| it.ask(*index, line).is_some_and(is_synced))
+        || !primaries
+            .iter()
+            .all(|index| ask_between_snapshots(it, *index, line).is_some_and(is_synced))
     {
         return it.excuse(line);
+    }
+    if it.recipe.has("hung-disk") && syncs_each_second && it.rng.bool() {
+        hang_disk(it)?;
     }
     for _ in 0..it.rng.u8(..4) {
         it.await_burst();
@@ -460,6 +466,38 @@ fn lose_unsynced_writes(it: &mut WorldServers<'_>) -> RuleResult {
         it.round.losses.push(PermittedLoss { kept_before, lost_after: at, at });
     }
     Ok(())
+}
+
+/// Repeats a command while another snapshot is in its way.
+fn ask_between_snapshots(it: &mut WorldServers<'_>, index: usize, line: &str) -> Option<RespValue> {
+    let mut reply = None;
+    let ended = it.wait_until("a snapshot does not end", |it| {
+        reply = it.ask(index, line);
+        !matches!(&reply, Some(RespValue::Error(error)) if error.ends_with(b"already in progress"))
+    });
+    ended.ok().and(reply)
+}
+
+/// Lets no sync of the only node end, and waits until its writers wait.
+fn hang_disk(it: &mut WorldServers<'_>) -> RuleResult {
+    const FAILURE: &str = "a hung disk does not stop writers";
+    let stalls = |it: &WorldServers<'_>| it.info(0, "persistence", "eagle_sync_stalls");
+    let (before, Some(mut first), Some(mut last)) =
+        (stalls(it), it.connect(0, 2), it.connect(0, 2))
+    else {
+        return Ok(());
+    };
+    if !it.succeeds(0, "DEBUG STORAGE DELAY-SYNC 3600000") {
+        return Ok(());
+    }
+    // A script that waits for the disk exceeds `busy-reply-threshold`.
+    it.round.permits.insert(Busy);
+    first.exchange(b"SET probe 1\r\n", 0);
+    it.await_burst();
+    it.wait_until(FAILURE, |it| stalls(it).is_some_and(|count| Some(count) != before))?;
+    last.set_timeout(Duration::from_millis(200));
+    let is_acknowledged = last.call("SET probe 2") == Some(RespValue::Simple("OK".into()));
+    if is_acknowledged { Err(FAILURE.into()) } else { Ok(()) }
 }
 
 /// The fault lasts until the round ends, or for one of these times.

@@ -172,6 +172,15 @@ pub(crate) fn check_folder(
         return Ok(());
     }
     it.insist(primary, "WAITAOF 1 0 0")?;
+    let is_damaged = it.recipe.has("bad-byte");
+    if is_damaged {
+        it.wait_until("a sync is not recorded", |it| {
+            let count = it.info(primary, "persistence", "eagle_syncs_unrecorded");
+            // With `sync no`, background work can leave unsynced records after the marker.
+            it.node(primary).ask("WAITAOF 1 0 0");
+            count.is_some_and(|count| count == "0")
+        })?;
+    }
     it.node(primary).signal("STOP");
     it.sleep(&[20]);
     spare.wipe();
@@ -181,7 +190,6 @@ pub(crate) fn check_folder(
         &spare.dir,
     );
     it.node(primary).signal("CONT");
-    let is_damaged = it.recipe.has("bad-byte");
     if is_damaged {
         folders::damage_pool(it, &spare.dir, 1);
     }
