@@ -69,7 +69,7 @@ groups:
           summary: "{{ $labels.instance }} refuses writes"
           action: "GET /ready says why: a failed pool, no space, or maxmemory with nothing to evict."
       - alert: EagleDamageFound
-        expr: eagle_scrub_damaged_total > 0 # Since the start: damage does not go away by itself.
+        expr: eagle_scrub_damaged_total > 0 # Since the start: a repair does not remove its cause.
         labels: {severity: critical}
         annotations:
           summary: "Records of shard {{ $labels.shard }} of {{ $labels.instance }} are damaged in memory or on the medium"
