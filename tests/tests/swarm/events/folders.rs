@@ -28,7 +28,11 @@ use crate::{
 };
 
 pub(crate) const FOLDER_EVENTS: &[RoundEvent] = &[
-    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| restart(it, move_folder)),
+    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| {
+        // A copied member does not vote until the others have confirmed its log.
+        it.await_redundancy()?;
+        restart(it, move_folder)
+    }),
     event("renamed-folder", ALL, EventOverlap::First, &[Outage, DiskError], rename_folder),
     event("deleted-caches", ALL, EventOverlap::Any, &[Outage], |it| restart(it, delete_caches)),
     event("deleted-pools", SINGLE, EventOverlap::Alone, &[Outage, DiskError], delete_pools),
