@@ -38,7 +38,8 @@ use super::{
     transactions::UnresolvedTransactions,
 };
 use crate::{
-    file_ops, log::pluralize, os::start_error::StartError, shared::colocation::KeyColocation,
+    engine::durability::recovery::log_losses, file_ops, log::pluralize,
+    os::start_error::StartError, shared::colocation::KeyColocation,
 };
 
 /// The marker that exists once the new pools are complete.
@@ -244,6 +245,7 @@ impl ReshardJob<'_> {
         shard
             .continue_loading(now, RECORDS_PER_LOAD_CALL)
             .map_err(|error| pool_error(path, &error))?;
+        log_losses(&shard, number);
         let (mut keys, mut uncommitted_bytes) = (0, 0);
         for db in (0..self.config.databases).map(DbId) {
             let damage_error = |key| pool_error(path, &key);

@@ -296,7 +296,7 @@ mod tests {
         // No test starts the log: it would hide user data from all others in this process.
         let bare = Config {
             logfile: "eagle.log".to_owned(),
-            dir: "/tmp/".to_owned(),
+            working_dir: "/tmp/".to_owned(),
             ..Config::default()
         };
         assert_eq!(

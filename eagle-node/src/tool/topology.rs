@@ -158,7 +158,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("eagle-topology-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let config = Config {
-            dir: dir.display().to_string(),
+            working_dir: dir.display().to_string(),
             shards: 2,
             pool: PoolMode::File,
             ..Config::default()

@@ -137,32 +137,7 @@ impl ShardEngine {
             "Shard {core} has {keys} keys: it has loaded {records} records of {extents} \
              extents{beyond}"
         );
-        if let Some(copy) = &report.dropped_copy {
-            let bytes: u64 = report.dropped.iter().map(|range| range.end - range.start).sum();
-            let copy = match copy {
-                Ok((path, copied)) => format!("{} has {copied} of them", path.display()),
-                Err(reason) => format!("They cannot be set aside: {reason}"),
-            };
-            tracing::warn!(
-                "Shard {core} dropped {bytes} bytes at the end of its pool. They look like an \
-                 unfinished write or transaction. {copy}"
-            );
-        }
-        for damage in &report.damage {
-            tracing::warn!("Shard {core} skipped damaged data of its pool: {damage}");
-        }
-        if let Some((path, bytes)) = &report.quarantine {
-            tracing::warn!(
-                "Shard {core} has copied the {bytes} damaged bytes to {}",
-                path.display()
-            );
-        }
-        if self.shard.keys_lost() > 0 {
-            tracing::warn!(
-                "Shard {core} removed {} keys that had lost a part",
-                self.shard.keys_lost()
-            );
-        }
+        log_losses(&self.shard, core);
     }
 
     /// Resolves which transactions at the ends of all logs are committed. Returns false until every
@@ -188,6 +163,31 @@ impl ShardEngine {
         eagle_pmem::reached!("transactions_resolved");
         eagle_pmem::reached!("transaction_rolled_back", *verdict != RecoveryVerdict::default());
         true
+    }
+}
+
+/// Reports what the recovery of a shard has dropped, and where it has kept that.
+pub(crate) fn log_losses(shard: &Shard, core: u16) {
+    let report = shard.recovery_report();
+    if let Some(copy) = &report.dropped_copy {
+        let bytes: u64 = report.dropped.iter().map(|range| range.end - range.start).sum();
+        let copy = match copy {
+            Ok((path, copied)) => format!("{} has {copied} of them", path.display()),
+            Err(reason) => format!("They cannot be set aside: {reason}"),
+        };
+        tracing::warn!(
+            "Shard {core} dropped {bytes} bytes at the end of its pool. They look like an \
+                 unfinished write or transaction. {copy}"
+        );
+    }
+    for damage in &report.damage {
+        tracing::warn!("Shard {core} skipped damaged data of its pool: {damage}");
+    }
+    if let Some((path, bytes)) = &report.quarantine {
+        tracing::warn!("Shard {core} has copied the {bytes} damaged bytes to {}", path.display());
+    }
+    if shard.keys_lost() > 0 {
+        tracing::warn!("Shard {core} removed {} keys that had lost a part", shard.keys_lost());
     }
 }
 
