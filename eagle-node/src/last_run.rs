@@ -191,7 +191,7 @@ impl FileStamp {
         self.ctime < other.mtime
     }
 
-    /// The same as [`Self::change_since`] for a file that the last run kept writing to. `ctimes` are the recorded and the
+    /// The change of a file that the last run kept writing to. `ctimes` are the recorded and the
     /// present ctime of another file, which that run has written when it opened or closed this one.
     pub(crate) fn change_since_use(
         self,

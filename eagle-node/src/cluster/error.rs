@@ -36,7 +36,7 @@ pub enum ClusterChangeError {
     /// The node cannot leave without a majority.
     #[error(
         "ERR The node does not reach a majority of its cluster. CLUSTER RESET HARD makes it leave \
-         all the same"
+         all the same, unless it has shared users"
     )]
     NoMajority,
     /// An invited node has not appeared in the topology in time.

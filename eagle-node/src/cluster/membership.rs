@@ -181,7 +181,11 @@ impl ControlPlane {
             ClusterRequest::Leave => return self.start_leave(waiter, false),
             ClusterRequest::MigrateSlots(_) if !is_settled => ClusterResponse::Busy,
             ClusterRequest::MigrateSlots(migrations) => {
-                let proposal = self.new_proposal(TopologyEntry::MigrationStart { migrations });
+                // These users have admitted the tool.
+                let (topology, entry) =
+                    (self.topology(), TopologyEntry::MigrationStart { migrations });
+                let entry = topology.if_users(topology.users_condition(), entry);
+                let proposal = self.new_proposal(entry);
                 return self.submit_proposal(waiter, proposal);
             }
             ClusterRequest::TransferLeadership { to } => {

@@ -227,11 +227,15 @@ pub(super) fn check_confirmed(
     }
     // On a slow link, each confirmation has expired when it arrives.
     let sent_us = session.access.awaits_users_since_us.take().unwrap_or(now.mono_us);
-    // No change of the users replies while a primary without it has its lease.
+    let is_overdue = now.mono_us > sent_us + CONFIRMATION_WAIT_US;
+    let holds_locks = session.keys_are_locked() || core.hold.in_transaction();
+    // No change of the users replies while a primary without it has its lease. A transaction keeps
+    // its permissions, because a refusal would leave it half done.
     let is_leased_write =
-        (row.spec.writes() || may_replicate(row.spec)) && core.has_user_lease(now);
+        (row.spec.writes() || may_replicate(row.spec)) && (holds_locks || core.has_user_lease(now));
+    let checked_us = if is_overdue { now.mono_us } else { sent_us };
     let is_starting = session.user.is_provisional;
-    if !is_starting && (is_leased_write || !core.may_have_revoked(session, sent_us)) {
+    if !is_starting && (is_leased_write || !core.may_have_revoked(session, checked_us)) {
         return None;
     }
     let state = core.shared.cluster.view().map(|view| RepairState {
@@ -242,9 +246,8 @@ pub(super) fn check_confirmed(
     if state.is_some_and(|state| unconfirmed::is_repair(row, args, state)) {
         return None;
     }
-    let holds_locks = session.keys_are_locked() || core.hold.in_transaction();
     let is_closing = core.engine.draining || session.close_state != CloseState::Open;
-    if holds_locks || is_closing || now.mono_us > sent_us + CONFIRMATION_WAIT_US {
+    if holds_locks || is_closing || is_overdue {
         return Some(refuse_unconfirmed(core, session));
     }
     session.access.awaits_users_since_us = Some(sent_us);

@@ -184,9 +184,9 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
         }
         Some(path) if !(config.launch.is_restart || is_snapshot && ignores_snapshot) => {
             Err(StartError::Pools(format!(
-                "'{0}' was put here or named since the last start, but the pools have data of their \
-                 own. To keep that, move the file away, and remove any 'load-snapshot'. To load the \
-                 file instead, {MOVE_POOLS}, and start with '--load-snapshot {0}'.",
+                "'{0}' was put here or named since the last start, but the pools have data of \
+                 their own. To keep that, move the file away, and remove any 'load-snapshot'. To \
+                 load the file instead, {MOVE_POOLS}, and start with '--load-snapshot {0}'.",
                 path.display()
             )))
         }

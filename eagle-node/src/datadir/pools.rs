@@ -778,6 +778,7 @@ mod tests {
             one.0.join(pool_file_name(0)).try_exists().unwrap()
                 && two.0.join(pool_file_name(1)).try_exists().unwrap()
         );
+        pools.write_pid().unwrap();
         let other = TempDirectory::new("another");
         let refused = Config { pool_dirs: names([&two, &two]), ..config([&one, &two]) };
         let refused = error_text(PoolSet::lock_dirs(&Config {

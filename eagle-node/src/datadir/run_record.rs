@@ -40,7 +40,7 @@ use crate::{
 
 pub(crate) const FILE_NAME: &str = "eagle.pools";
 
-/// The path of `dump.rdb`, and the file that the start has found there or that this run has written.
+/// The path of `dump.rdb`, and the file that this run has found or written there.
 static OWN_SNAPSHOT: Mutex<Option<(PathBuf, Option<FileStamp>)>> = Mutex::new(None);
 
 /// The contents of the file.

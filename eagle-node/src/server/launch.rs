@@ -92,7 +92,7 @@ pub(crate) fn daemonize(config: &Config, is_flag: bool) -> io::Result<DaemonRole
     Ok(DaemonRole::Launcher(code.map_or(1, |code| (code as u8).max(1))))
 }
 
-/// A supervisor's variables reach all of its descendants, so they count only with `supervised auto`.
+/// All descendants inherit a supervisor's variables, so they count only with `supervised auto`.
 fn is_supervised(mode: SupervisorMode) -> bool {
     let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
     let parent = fs::read_to_string(format!("/proc/{}/comm", parent_id())).unwrap_or_default();

@@ -292,7 +292,6 @@ impl ServerNode {
         let now = clock.now();
         let StartupData { params: pool_params, pools, plan, state } =
             start::open_pools(&config, &mut pool_set, &cpus, now)?;
-        let saved_backlog = pool_set.as_mut().and_then(|pool_set| pool_set.saved_backlog.take());
         let host = (&supervisor, io_backend, &cpus);
         let shared = start::create_shared(config, pool_set.as_ref(), state, host, now)?;
         let recorder = start::start_position_recorder(&shared, pool_set.as_ref(), &pools)?;
@@ -304,7 +303,7 @@ impl ServerNode {
         let cluster = handle?.map(Arc::new);
 
         let resume_file = pool_set.as_ref().and_then(|it| it.open_resume_files(&pools, &shared));
-        let saved = (saved_backlog, resume_file);
+        let saved = (pool_set.as_mut().and_then(|it| it.saved_backlog.take()), resume_file);
         let (replicas, snapshots, job_context) =
             start_services(&shared, loopback, cluster, &shutdown, clock, &waker, saved)
                 .map_err(|error| StartError::System { operation: "start a thread", error })?;

@@ -396,7 +396,7 @@ impl ServerNode {
             {
                 self.handles.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
             }
-            // The pools have all data, so a snapshot that is only for Redis must not prevent a stop.
+            // The pools have all data, so a snapshot only for Redis must not prevent a stop.
             let is_optional = !shared.needs_rescue_snapshot() && shared.config().1.save.is_empty();
             let is_forced = is_optional
                 || matches!(event, MainEvent::Shutdown(_))

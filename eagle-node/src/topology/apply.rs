@@ -119,19 +119,16 @@ impl Topology {
     /// An entry that applies `entry` only while the shared users have this version. Until an
     /// upgrade is finalized, any other change of the topology makes it fail too.
     pub(crate) fn if_users(&self, users_version: u64, entry: TopologyEntry) -> TopologyEntry {
-        let entry = Box::new(entry);
-        if self.feature_version.allows_user_conditions() {
-            return TopologyEntry::IfUsers { version: users_version, entry };
+        match self.feature_version.allows_user_conditions() {
+            true => TopologyEntry::IfUsers { version: users_version, entry: Box::new(entry) },
+            // `IfVersion` would admit only one of all concurrent proposals at a time.
+            false => entry,
         }
-        // No topology reaches the highest version.
-        let version = if self.users.version == users_version { self.version } else { u64::MAX };
-        TopologyEntry::IfVersion { version, entry }
     }
 
-    /// A value that has changed if the condition of [`Self::if_users`] has rejected an entry.
-    pub(crate) fn users_condition(&self) -> (u64, Option<u64>) {
-        let is_any_change = !self.feature_version.allows_user_conditions();
-        (self.users.version, is_any_change.then_some(self.version))
+    /// The version that [`Self::if_users`] compares.
+    pub(crate) fn users_condition(&self) -> u64 {
+        self.users.version
     }
 
     fn finalize_upgrade(

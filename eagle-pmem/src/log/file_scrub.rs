@@ -145,7 +145,7 @@ impl Log {
         let limit = self.extents.records_limit(id) + SEAL_BYTES as u64;
         while at < pages.end && at <= end {
             let offset = PoolOffset::from_byte_offset(at);
-            let invalid = Some(offset).filter(|_| at < end);
+            let invalid = (at < end).then_some(offset);
             let record = self.parse_readable(at..limit).or(Err(invalid))?;
             record.verify(&self.hasher, self.extents.get(id).seed, offset).or(Err(invalid))?;
             at += record.stored_bytes() as u64;

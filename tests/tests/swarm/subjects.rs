@@ -64,9 +64,9 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         SINGLE | REPLICAS | GROUP,
         "light-load changing-shards",
         "restart kill-at-mark kill-at-call kill-during-start failing-call moved-folder other-dir \
-         deleted-pools deleted-caches placed-snapshot restore-snapshot restore-folder missing-pools \
-         config-rewrite pool-dirs indexes functions flushes standalone-run power-loss \
-         unsynced-power-loss folder-copy",
+         deleted-pools deleted-caches placed-snapshot restore-snapshot restore-folder \
+         missing-pools config-rewrite pool-dirs indexes functions flushes standalone-run \
+         power-loss unsynced-power-loss folder-copy",
     ),
     subject(
         "space",

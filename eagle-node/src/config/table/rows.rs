@@ -165,7 +165,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "'no' means 'sync no', unless 'sync' is set")
         .long("For configurations of Redis: 'no' means 'sync no', unless 'sync' is set too. The \
                pool is written in both cases. With 'save \"\"' too, it means 'pool none', unless \
-               the folder has pools or 'pool', 'pool-dirs' or 'tiering' asks for them. With 'pool none' the only value is 'no'."),
+               the folder has pools or 'pool', 'pool-dirs' or 'tiering' asks for them. With \
+               'pool none' the only value is 'no'."),
     fixed("pool-dirs", ValueFormat::Words, "", ConfigField::Words(field!(pool_dirs)),
         "folders for new pools, \"\" for 'dir'").protected()
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \

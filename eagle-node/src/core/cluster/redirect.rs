@@ -587,8 +587,9 @@ impl Core {
 
     /// Whether a change of the shared users would still wait for this node.
     pub(crate) fn has_user_lease(&self, now: TurnTime) -> bool {
-        self.slot_view.as_ref().is_some_and(|slots| now.mono_us <= slots.lease_until_us)
-            && self.cluster().is_some_and(|(view, _)| view.topology.may_serve_keys(view.me))
+        let slots = self.slot_view.as_ref().filter(|slots| now.mono_us <= slots.lease_until_us);
+        let view = slots.and_then(|slots| slots.view.as_ref());
+        view.is_some_and(|view| view.topology.may_serve_keys(view.me))
     }
 
     /// Whether a command waits instead of getting this reply, because its slot is changing owners.

@@ -72,8 +72,8 @@ fn cluster_messages_have_the_fields_of_their_version() {
     // The description has the names, types and serde attributes of all fields.
     let mut lines = BTreeSet::new();
     for (path, text) in product_sources() {
-        let modules = ["cluster", "release", "topology"];
-        if !modules.iter().any(|module| path.starts_with(&format!("eagle-node/src/{module}/"))) {
+        let modules = ["cluster/", "last_run.rs", "release/", "topology/"];
+        if !modules.iter().any(|module| path.starts_with(&format!("eagle-node/src/{module}"))) {
             continue;
         }
         for item in syn::parse_file(&text).expect("Rust").items {

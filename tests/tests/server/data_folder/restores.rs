@@ -43,9 +43,9 @@ fn a_snapshot_that_is_not_imported_stops_each_start() {
             _ => {}
         }
         if case == "crash" {
-            drop(server)
+            drop(server);
         } else {
-            stop(server)
+            stop(server);
         }
         let other = "printf x >>dump.rdb";
         match case {

@@ -83,6 +83,26 @@ fn a_node_without_confirmed_users_changes_nothing() {
 }
 
 #[test]
+fn a_primary_with_its_lease_publishes_without_confirmed_users() {
+    // An election must neither stop messages, nor end a script halfway. The lease outlasts the test.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    let primary = group.wait_for_replicas(2);
+    let others = [1, 2].map(|distance| (primary + distance) % 3);
+    others.into_iter().for_each(|node| group.signal(node, "STOP"));
+    group.wait_for("unconfirmed users", || {
+        let requests = ["MULTI", "CONFIG SET timeout 0", "EXEC"].map(words);
+        show(&group.connect(primary).pipeline(&requests)?).contains("not caught up").then_some(())
+    });
+    let script = "EVAL redis.call('PUBLISH','news',1);redis.call('PUBLISH','news',2) 0";
+    let clients = ["PUBLISH news 0", script].map(|request| send(&group, primary, request));
+    group.wait_for_reply(primary, "INFO commandstats", "cmdstat_publish:calls=3,");
+    others.into_iter().for_each(|node| group.signal(node, "CONT"));
+    for mut client in clients {
+        assert!(!show(&client.reply().expect("a reply")).contains("MASTERDOWN"));
+    }
+}
+
+#[test]
 fn a_proposal_is_checked_again_if_the_users_have_changed() {
     // A node misses the change. It proposes `CLUSTER FORGET` without confirmed users.
     for (change, is_permitted) in [("ACL DELUSER ops", false), ("ACL SETUSER ops ~more", true)] {

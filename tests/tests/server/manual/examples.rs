@@ -27,11 +27,13 @@ use super::PROCEDURES;
 use crate::backup::fixture::TestStore;
 
 /// Pages that do not begin with an example that a test of the manual runs.
-const EXEMPT_PAGES: [&str; 5] = [
+const EXEMPT_PAGES: [&str; 6] = [
     // It explains the notation, and describes no task.
     "README.md",
     // Its examples need a container engine.
     "containers.md",
+    // It continues the changelog, and describes no task.
+    "earlier-releases.md",
     // Its examples build a release and install packages.
     "install.md",
     // Its examples need a Kubernetes cluster.

@@ -153,10 +153,8 @@ fn hide_pools(it: &mut WorldServers<'_>) -> RuleResult {
     }
     let places = Vec::from_iter((0..pools.len()).map(|nth| it.top.join(format!("hidden{nth}"))));
     pools.iter().zip(&places).for_each(|(from, to)| fs::rename(from, to).expect("a pool"));
-    if !pools.is_empty() {
-        if !is_start_refused(it, victim)? {
-            return Err(format!("a start without a pool: {pools:?}"));
-        }
+    if !pools.is_empty() && !is_start_refused(it, victim)? {
+        return Err(format!("a start without a pool: {pools:?}"));
     }
     places.iter().zip(&pools).for_each(|(from, to)| fs::rename(from, to).expect("a pool"));
     it.start(victim);
