@@ -128,6 +128,8 @@ fn advance(engine: &mut ShardEngine) {
     // On persistent memory a change is durable before its key could be recorded.
     let is_on = is_source && !engine.shard.commits_immediately()
         || recorder.is_on && !engine.shared.primary_link.is_up() && journal.has_points();
+    // After a failure, the pool may have a transaction that was left out of the stream.
+    let is_on = is_on && !engine.gate.has_failed();
     if is_on != recorder.is_on {
         journal.invalidate();
         *recorder = JournalRecorder { is_on, ..JournalRecorder::default() };
