@@ -17,7 +17,6 @@
 use std::{
     fs::File,
     io::{self, Read as _, Seek as _, SeekFrom},
-    ops::Range,
     os::unix::fs::FileExt as _,
     sync::{Arc, atomic::Ordering},
     thread,
@@ -29,7 +28,7 @@ use crate::{
     datadir::{pool_names::PoolName, pools::Pool},
     file_ops,
     os::threads::spawn_named,
-    shared::{SharedState, shutdown::RestartReason},
+    shared::{SharedState, shutdown::RestartReason, status::failed_pools::UnsyncedData},
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -95,13 +94,13 @@ impl PoolRepair {
     fn rewrite_all(&self, shared: &SharedState) -> io::Result<usize> {
         self.check_paths()?;
         let (failed, faults) = (shared.integrity.failed_pools.unsynced(), &shared.faults);
-        for (core, ranges) in &failed {
+        for (core, data) in &failed {
             if let Some(code) = faults.write_error(*core).or(faults.sync_error(*core)) {
                 return Err(io::Error::from_raw_os_error(code));
             }
             let path = &self.files[core.index()].path;
             let file = File::options().read(true).write(true).open(path);
-            file.and_then(|file| rewrite(&file, ranges))
+            file.and_then(|file| rewrite(&file, data))
                 .map_err(|error| file_ops::with_path(&error, "write", path))?;
         }
         Ok(failed.len())
@@ -129,10 +128,11 @@ fn awaits_failover(shared: &SharedState, since: Instant) -> bool {
         && since.elapsed() < timeout.saturating_mul(FAILOVER_TIMEOUTS)
 }
 
-/// Makes durable what a reader of these ranges sees now.
-fn rewrite(mut file: &File, ranges: &[Range<u64>]) -> io::Result<()> {
+/// Finishes the scrub's repair, and makes durable what a reader of the ranges then sees.
+fn rewrite(mut file: &File, data: &UnsyncedData) -> io::Result<()> {
+    data.repair.iter().try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset))?;
     let mut bytes = Vec::new();
-    for range in ranges {
+    for range in &data.ranges {
         for start in range.clone().step_by(CHUNK_BYTES as usize) {
             let len = CHUNK_BYTES.min(range.end - start);
             bytes.clear();

@@ -135,6 +135,36 @@ fn a_byte_that_changes_in_the_file_under_a_server_is_repaired() {
 }
 
 #[test]
+fn a_repair_that_fails_is_finished_before_the_restart() {
+    // Only memory has the sound bytes.
+    let options = "--pool file --shards 1 --scrub-mb-per-second 400 --scrub-period 0 \
+                   --enable-debug-command yes";
+    let node = ServerProcess::eagledb(&Vec::from_iter(options.split(' ')));
+    let (mut conn, needle) =
+        (RawClient::connect(node.address()), "a needle, which is nowhere else");
+    conn.call(&["SET", "needle", needle]);
+    for key in ["a", "b", "c"] {
+        conn.call(&["SET", key, &"v".repeat(1_000_000)]);
+    }
+    conn.call(&["WAITAOF", "1", "0", "0"]);
+    let before = info(&mut conn, "eagle_scrub_file_passes");
+    wait_above(&mut conn, "eagle_scrub_file_passes", before + 1);
+    wait_until("the last sync is recorded", || info(&mut conn, "eagle_syncs_unrecorded") == 0);
+    conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]);
+    let path = node.dir().join("shard-00.pool");
+    let find = || {
+        let bytes = std::fs::read(&path).expect("a pool");
+        bytes.windows(needle.len()).position(|bytes| bytes == needle.as_bytes())
+    };
+    let file = File::options().write(true).open(&path).expect("a pool");
+    file.write_all_at(b"A", find().expect("the value") as u64).expect("a write");
+    assert!(node.wait_for_log("has found damage") && node.wait_for_log("still not usable"));
+    conn.call(&["DEBUG", "STORAGE", "OFF"]);
+    assert!(node.wait_for_log("The server restarts itself"));
+    assert!(find().is_some(), "{}", node.log());
+}
+
+#[test]
 fn a_restart_continues_the_period_and_the_pass() {
     // The saved progress is edited: the first shard's last pass has just ended, and the second's
     // two days ago, with a new one in progress at the third extent. The rate is so high that the

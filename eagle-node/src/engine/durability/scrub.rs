@@ -36,12 +36,19 @@ pub(crate) struct Scrubber {
     next_read_us: u64,
     /// The range that is being written again, and the position that must be synced for it.
     repair: Option<(Range<u64>, LogPosition)>,
+    /// Its sound bytes. If the write fails, the file cannot supply them for another attempt.
+    repair_bytes: Vec<u8>,
 }
 
 impl Scrubber {
     /// Whether no read is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.reading.is_none()
+    }
+
+    /// The offset and the bytes of a repair that is not known to be synced.
+    pub(super) fn unsynced_repair(&self) -> Option<(u64, Vec<u8>)> {
+        self.repair.as_ref().map(|(range, _)| (range.start, self.repair_bytes.clone()))
     }
 }
 
@@ -65,7 +72,7 @@ impl ShardEngine {
                 range.end
             );
             self.shard.count_repair();
-            state.repair = None;
+            (state.repair, state.repair_bytes) = (None, Vec::new());
         }
         let Some(range) = self.shard.next_scrub_range(READ_BYTES_MAX, now.unix) else {
             state.next_read_us = now.mono_us + PASS_INTERVAL_US;
@@ -92,6 +99,7 @@ impl ShardEngine {
         let bytes = bytes.map_err(|code| std::io::Error::from_raw_os_error(code).to_string());
         if self.shard.compare_file(range.start, bytes) {
             self.storage.request_sync(self.shard.log_position());
+            self.scrubber.repair_bytes = self.shard.pool_bytes(range.clone()).to_vec();
             self.scrubber.repair = Some((range, self.shard.log_position()));
         }
         self.log_scrub_damage();

@@ -61,6 +61,7 @@ use crate::{
     },
     origin::TurnTime,
     shared::heartbeat::ServiceFault,
+    shared::status::failed_pools::UnsyncedData,
 };
 
 /// The interval between syncs that no client waits for. Together with the tick interval of a
@@ -550,6 +551,8 @@ impl ShardEngine {
         let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !self.draining;
         if std::mem::replace(&mut self.storage.is_disk_full, is_disk_full) != is_disk_full {
             self.log_disk_full(is_disk_full);
+            let change = if is_disk_full { 1 } else { -1 };
+            self.shared.integrity.full_pools.fetch_add(change, Ordering::Relaxed);
         }
         if is_disk_full {
             writing.retry_us = now.mono_us + WRITE_RETRY_US;
@@ -678,7 +681,10 @@ impl ShardEngine {
             storage.syncing = None;
         }
         if storage.is_idle() {
-            self.shared.integrity.failed_pools.set_unsynced(self.id, || storage.unsynced.take());
+            let (ranges, scrubber) = (&mut storage.unsynced, &self.scrubber);
+            let data =
+                || UnsyncedData { ranges: ranges.take(), repair: scrubber.unsynced_repair() };
+            self.shared.integrity.failed_pools.set_unsynced(self.id, data);
         }
     }
 

@@ -8,12 +8,18 @@ use std::{
 
 use crate::origin::CoreId;
 
-/// Byte ranges of a pool file.
-pub(crate) type FileRanges = Vec<Range<u64>>;
+/// What a pool's file may lack.
+#[derive(Clone, Debug)]
+pub(crate) struct UnsyncedData {
+    /// The byte ranges that were written since the last sync.
+    pub(crate) ranges: Vec<Range<u64>>,
+    /// The offset and the sound bytes of a range that the scrub was repairing.
+    pub(crate) repair: Option<(u64, Vec<u8>)>,
+}
 
-/// The unsynced ranges of each such pool. `None` while its core has operations in flight.
+/// That of each such pool. `None` while its core has operations in flight.
 #[derive(Debug, Default)]
-pub(crate) struct FailedPools(Mutex<BTreeMap<CoreId, Option<FileRanges>>>);
+pub(crate) struct FailedPools(Mutex<BTreeMap<CoreId, Option<UnsyncedData>>>);
 
 impl FailedPools {
     pub(crate) fn add(&self, core: CoreId) {
@@ -22,10 +28,10 @@ impl FailedPools {
 
     /// Has no effect unless some pool has failed. A shard that has stopped with it never syncs
     /// again, so it would not notice an error of its own.
-    pub(crate) fn set_unsynced(&self, core: CoreId, ranges: impl FnOnce() -> FileRanges) {
+    pub(crate) fn set_unsynced(&self, core: CoreId, data: impl FnOnce() -> UnsyncedData) {
         let mut pools = self.lock();
         if !pools.is_empty() {
-            pools.entry(core).or_default().get_or_insert_with(ranges);
+            pools.entry(core).or_default().get_or_insert_with(data);
         }
     }
 
@@ -34,11 +40,11 @@ impl FailedPools {
     }
 
     /// Those whose ranges are known.
-    pub(crate) fn unsynced(&self) -> Vec<(CoreId, FileRanges)> {
+    pub(crate) fn unsynced(&self) -> Vec<(CoreId, UnsyncedData)> {
         self.lock().iter().filter_map(|(core, ranges)| Some((*core, ranges.clone()?))).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<CoreId, Option<FileRanges>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<CoreId, Option<UnsyncedData>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
