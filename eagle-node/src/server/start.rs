@@ -9,7 +9,8 @@ use std::{
     io,
     path::Path,
     sync::{Arc, mpsc::Receiver},
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use eagle_pmem::{SlotMap, test_hooks::sizes};
@@ -78,6 +79,9 @@ use crate::{
         sync_positions::SyncPositions,
     },
 };
+
+/// How long `restore-if-empty` may take before a signal interrupts it.
+const RESTORE_GRACE: Duration = Duration::from_secs(3);
 
 /// Enters the node's directory, and sets the OOM score.
 pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
@@ -164,8 +168,11 @@ pub(super) fn restore_role_and_data(
     let (copy, is_founder) = (config.clone(), restart::reason() == Some(&RestartReason::Restore));
     let thread = spawn_named("restore", move || startup::restore_if_empty(&copy, is_founder))
         .map_err(|error| StartError::System { operation: "start a thread", error })?;
+    let since = Instant::now();
     while !thread.is_finished() {
-        if events.recv_timeout(Duration::from_millis(10)).is_ok() {
+        // Most starts end this at once, and then stop as usual after a signal.
+        thread::sleep(Duration::from_millis(1));
+        if since.elapsed() > RESTORE_GRACE && events.try_recv().is_ok() {
             return Err(StartError::Backup("restore-if-empty", "It was interrupted".to_owned()));
         }
     }
