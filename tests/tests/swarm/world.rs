@@ -189,7 +189,13 @@ impl RunningWorld<'_> {
         let (listeners, primary) = self.connect_listeners();
         self.workload.add_cells(number)?;
         let live = self.workload.live_cells(if audits_all { 0 } else { number });
-        self.remove_expired(&live)?;
+        // A snapshot holds every cell, also those that this round does not use.
+        let saves = events.iter().any(|event| event.name == "snapshot");
+        self.remove_expired(&self.workload.live_cells(if audits_all || saves {
+            0
+        } else {
+            number
+        }))?;
         let mode = ["ON", "ON BCAST"][number % 2];
         let cells = live.iter().map(|id| &self.workload.cells[*id]);
         let tracker =

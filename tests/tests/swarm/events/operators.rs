@@ -9,7 +9,7 @@ use crate::{
     RuleResult,
     cell::TAGS,
     commands::CommandMix,
-    connection::{NodeConnection, PASSWORD},
+    connection::{NodeConnection, PASSWORD, wait_for},
     deployment::WorldServers,
     events::faults::{self, EventOverlap, RoundEvent, during_burst, event},
     operation::{CommandWords, encode_all, now, words},
@@ -272,8 +272,14 @@ pub(crate) fn save(it: &mut WorldServers<'_>) -> Option<(u64, u64)> {
         connection.info("replication", "role").is_some_and(|it| it == "master")
     };
     it.await_burst();
-    let sent = now();
-    let is_saved = is_primary(&mut connection) && text(&connection.call("SAVE")?) == "OK";
+    let was_primary = is_primary(&mut connection);
+    // A save point may have begun another.
+    let attempt = || match (now(), connection.call("SAVE").as_ref().map(text)) {
+        (_, Some(reply)) if reply.contains("already in progress") => Ok(Err(reply)),
+        (sent, reply) => Ok(Ok((sent, reply))),
+    };
+    let (sent, reply) = wait_for(attempt).ok()?;
+    let is_saved = was_primary && reply? == "OK";
     let dir = text(replies::parts(&connection.call("CONFIG GET dir")?).last()?);
     let copy = || fs::copy(dir + "/dump.rdb", it.top.join("dump.rdb")).is_ok();
     (is_saved && copy() && is_primary(&mut connection)).then(|| (sent, now()))
