@@ -82,6 +82,8 @@ pub(crate) struct RunEvidence {
     pub(crate) snapshot: FileChange,
     /// The last run has neither written nor seen the contents of `dump.rdb`.
     pub(crate) is_snapshot_new: bool,
+    /// The record of the files that it has written or seen is empty, or lost.
+    pub(crate) knows_no_files: bool,
 }
 
 impl RunEvidence {
@@ -102,9 +104,10 @@ impl RunEvidence {
         };
         let is_same_folder = self.folder <= FileChange::Attributes;
         let snapshot = match (self.is_snapshot_new, self.snapshot) {
-            (true, _) | (_, FileChange::Contents | FileChange::OtherFile) if is_same_folder => {
+            (_, FileChange::Contents | FileChange::OtherFile) if is_same_folder => {
                 SnapshotOrigin::Placed
             }
+            (true, _) if is_same_folder && !self.knows_no_files => SnapshotOrigin::Placed,
             (true, _) => SnapshotOrigin::Doubtful,
             // `cp -p` onto an identical file changes only its attributes.
             (_, FileChange::Attributes) if self.folder == FileChange::None => {
@@ -145,8 +148,6 @@ pub(crate) struct FileStamp {
     pub(crate) mtime: FileTime,
     /// No copy can keep it.
     pub(crate) ctime: FileTime,
-    /// Its mode, owner, group and number of links.
-    attributes: (u32, u32, u32, u64),
 }
 
 impl FileStamp {
@@ -155,7 +156,6 @@ impl FileStamp {
             id: FileId { inode: file.ino(), created: file.created().ok() },
             mtime: (file.mtime(), file.mtime_nsec()),
             ctime: (file.ctime(), file.ctime_nsec()),
-            attributes: (file.mode(), file.uid(), file.gid(), file.nlink()),
         }
     }
 
@@ -173,16 +173,6 @@ impl FileStamp {
             }
             Some(before) if self.is(before.id) => FileChange::Contents,
             _ => FileChange::OtherFile,
-        }
-    }
-
-    /// The same, but without a change that `chmod`, `chown` or `ln` evidently has made.
-    pub(crate) fn unexplained_change_since(self, before: Option<Self>) -> FileChange {
-        match (self.change_since(before), before) {
-            (FileChange::Attributes, Some(it)) if it.attributes != self.attributes => {
-                FileChange::None
-            }
-            (change, _) => change,
         }
     }
 
@@ -267,6 +257,8 @@ mod tests {
         ("another dump.rdb, and a crash",
             |it| (it.is_snapshot_new, it.was_stopped) = (true, Some(false)),
             Crashed, Same, Placed),
+        ("a lost record of files", |it| (it.is_snapshot_new, it.knows_no_files) = (true, true),
+            Stopped, Same, Doubtful),
         ("an archive beside a later dump.rdb",
             |it| { change_all(it, OtherFile); it.is_snapshot_new = true },
             Stopped, Copied, Doubtful),

@@ -31,7 +31,7 @@ pub(crate) struct FoundFolder {
     /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
     pub(super) resharded: Option<(u64, u64)>,
     record: Option<FileStamp>,
-    known: KnownFiles,
+    pub(super) known: KnownFiles,
 }
 
 impl FoundFolder {
@@ -59,6 +59,7 @@ impl FoundFolder {
             contradicts_record: (record.zip(found.first_pool))
                 .is_some_and(|(record, pool)| record.contradicts(&pool)),
             is_snapshot_new: found.is_new(&snapshot_paths(config)[1]),
+            knows_no_files: found.known.is_empty(),
             ..RunEvidence::default()
         };
         if let Some(facts) = &found.facts {
@@ -114,7 +115,7 @@ fn add_evidence(
             && *name == config.dbfilename
             && let Some(snapshot) = on_file(&config.data_dir().join(name), FileStamp::read)?
         {
-            evidence.snapshot = snapshot.unexplained_change_since(*before);
+            evidence.snapshot = snapshot.change_since(*before);
         }
     }
     Ok(())

@@ -91,6 +91,11 @@ impl KnownFiles {
         })
     }
 
+    /// Whether no file is known, or the record is lost.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries().next().is_none()
+    }
+
     /// Whether the node has loaded or written this file's data.
     pub(crate) fn contains(&self, file: &Path) -> bool {
         FileFingerprint::of(file)

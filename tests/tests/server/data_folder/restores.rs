@@ -99,9 +99,10 @@ fn a_snapshot_that_an_earlier_start_has_seen_counts_when_it_is_put_back() {
 
 #[test]
 fn the_own_snapshot_never_stands_in_for_missing_pools() {
-    // Neither a stop without them nor new attributes make it one that was put there.
+    // Neither a stop without them, new attributes nor a lost record make it one
+    // that was put there.
     for (is_running, script) in
-        [(true, "true"), (false, "chmod 444 dump.rdb"), (false, "ln dump.rdb x")]
+        [(true, "true"), (false, "chmod 444 dump.rdb"), (false, "rm *.known")]
     {
         let (folder, mut server) = flushed_server();
         assert_eq!(call(&server, "SET key friday"), "OK");
@@ -112,7 +113,7 @@ fn the_own_snapshot_never_stands_in_for_missing_pools() {
         (!is_running).then(hide);
         run_in(&folder, script);
         assert!(try_start(&folder, &[]).is_none(), "{script}");
-        run_in(&folder, "mv away/* .");
+        run_in(&folder, if is_running { "mv away/* ." } else { "mv away/* .; rm dump.rdb" });
         assert_eq!(call(&start(&folder, &[]), "GET key"), "friday", "{script}");
     }
 }
