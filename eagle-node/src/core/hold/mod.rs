@@ -306,10 +306,11 @@ fn collect_stream(home: &mut Core, id: CoreId) {
     }
 }
 
-/// Releases the held cores, if there are any.
+/// Releases the held cores, if there are any. That may commit this core's log, which is impossible
+/// within an atomic group, so they then stay until the next release.
 #[inline]
 pub(crate) fn release(home: &mut Core, now: TurnTime) {
-    if home.hold.is_holding() {
+    if home.hold.is_holding() && !home.engine.in_atomic_group() {
         release_held(home, now);
     }
 }

@@ -108,6 +108,29 @@ fn messages_and_keyspace_events_arrive_in_one_order() {
 }
 
 #[test]
+fn unsent_keyspace_events_commit_no_part_of_another_transaction() {
+    // The EXEC is too long to hold cores. It continues in turns in which MSET has held some.
+    for seed in first_seeds(4, 0..20) {
+        let mut sim = holding(SimNode::with_stages(params(seed), Config::default()));
+        let [long, short, reader] = [0, 0, 1].map(|core| sim.connect(core));
+        let ([own, _, third], [a, b, _]) = (keys_by_core(&sim, "set"), keys_by_core(&sim, "k"));
+        sim.request(short, &["CONFIG", "SET", "notify-keyspace-events", "EA"]);
+        sim.request(reader, &["PSUBSCRIBE", "*"]);
+        let pair: [&[&str]; 2] = [&["SADD", &own, "x"], &["SUNIONSTORE", &own, &own]];
+        request_all(&mut sim, long, &[&["MULTI"], &["SADD", &third, "x"]]);
+        pipeline(&mut sim, long, &pair.repeat(600));
+        sim.clear_received(long);
+        send(&mut sim, long, &[&["EXEC"]]);
+        for _ in 0..200 {
+            send(&mut sim, short, &[&["MSET", &a, "1", &b, "1"]]);
+            sim.run_until(1, |_| false);
+        }
+        let is_complete = |sim: &SimNode| received(sim, long).lines().count() == 1202;
+        assert!(sim.run_until(20_000, is_complete), "EAGLE_SEED={seed}");
+    }
+}
+
+#[test]
 fn keyspace_events_keep_their_order_if_the_holder_stalls() {
     // The released cores run before the holder has posted its messages.
     let mut sim = SimNode::new(SimParams { ring: 64, delay_max: 0, ..params(1) });

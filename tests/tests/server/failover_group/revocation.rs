@@ -84,7 +84,7 @@ fn a_node_without_confirmed_users_changes_nothing() {
 
 #[test]
 fn a_primary_with_its_lease_publishes_without_confirmed_users() {
-    // An election must neither stop messages, nor end a script halfway. The lease outlasts the test.
+    // An election must not stop messages, or end a script halfway. The lease outlasts the test.
     let group = TestGroup::formed(&LONG_TIMEOUT);
     let primary = group.wait_for_replicas(2);
     let others = [1, 2].map(|distance| (primary + distance) % 3);
