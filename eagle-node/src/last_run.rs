@@ -82,8 +82,8 @@ pub(crate) struct RunEvidence {
     pub(crate) snapshot: FileChange,
     /// The last run has neither written nor seen the contents of `dump.rdb`.
     pub(crate) is_snapshot_new: bool,
-    /// The record of the files that it has written or seen is empty, or lost.
-    pub(crate) knows_no_files: bool,
+    /// It may have, and the record of such files is lost.
+    pub(crate) may_be_unrecorded: bool,
 }
 
 impl RunEvidence {
@@ -107,7 +107,7 @@ impl RunEvidence {
             (_, FileChange::Contents | FileChange::OtherFile) if is_same_folder => {
                 SnapshotOrigin::Placed
             }
-            (true, _) if is_same_folder && !self.knows_no_files => SnapshotOrigin::Placed,
+            (true, _) if is_same_folder && !self.may_be_unrecorded => SnapshotOrigin::Placed,
             (true, _) => SnapshotOrigin::Doubtful,
             // `cp -p` onto an identical file changes only its attributes.
             (_, FileChange::Attributes) if self.folder == FileChange::None => {
@@ -257,7 +257,7 @@ mod tests {
         ("another dump.rdb, and a crash",
             |it| (it.is_snapshot_new, it.was_stopped) = (true, Some(false)),
             Crashed, Same, Placed),
-        ("a lost record of files", |it| (it.is_snapshot_new, it.knows_no_files) = (true, true),
+        ("a lost record of files", |it| (it.is_snapshot_new, it.may_be_unrecorded) = (true, true),
             Stopped, Same, Doubtful),
         ("an archive beside a later dump.rdb",
             |it| { change_all(it, OtherFile); it.is_snapshot_new = true },

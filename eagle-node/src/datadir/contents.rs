@@ -152,14 +152,10 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     let is_snapshot = placed == snapshot_paths(config)[1..];
     if last_run.pools == PoolOrigin::Missing {
         // Only a file that is surely not the last run's own may stand in for its pools.
-        let named = Some(dir.join(&config.import.snapshot));
-        let (restored, [_, snapshot]) =
-            (restored_aof(config).map_err(failed)?, snapshot_paths(config));
-        placed.retain(|path| match path {
-            _ if [&named, &restored].iter().any(|it| it.as_ref() == Some(path)) => true,
-            _ if *path == snapshot => last_run.snapshot == SnapshotOrigin::Placed,
-            _ => !found.known.is_empty(),
-        });
+        let is_named =
+            !config.import.snapshot.is_empty() && placed == [dir.join(&config.import.snapshot)];
+        let is_doubtful = is_snapshot && !is_named && last_run.snapshot != SnapshotOrigin::Placed;
+        placed.retain(|_| !is_doubtful && !found.has_lost_known_files());
         return match (&placed[..], facts.and_then(|facts| facts.rescue.as_ref())) {
             ([path], _) | ([], Some(path)) => import(path),
             ([], None)

@@ -14,7 +14,10 @@ use super::{
 use crate::{
     cluster::failover::position_file,
     config::Config,
-    import::{known_files::KnownFiles, source::snapshot_paths},
+    import::{
+        known_files::{KnownFiles, is_foreign},
+        source::snapshot_paths,
+    },
     last_run::{FileChange, FileStamp, LastRun, RunEvidence},
     os::start_error::StartError,
 };
@@ -31,7 +34,7 @@ pub(crate) struct FoundFolder {
     /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
     pub(super) resharded: Option<(u64, u64)>,
     record: Option<FileStamp>,
-    pub(super) known: KnownFiles,
+    known: KnownFiles,
 }
 
 impl FoundFolder {
@@ -53,13 +56,15 @@ impl FoundFolder {
             record: on_file(&dir.join(run_record::FILE_NAME), FileStamp::read)?,
             known: KnownFiles::read(config),
         };
+        let [_, snapshot] = snapshot_paths(config);
         let mut evidence = RunEvidence {
             has_pools: !pools.is_empty(),
             has_record: record.is_some(),
             contradicts_record: (record.zip(found.first_pool))
                 .is_some_and(|(record, pool)| record.contradicts(&pool)),
-            is_snapshot_new: found.is_new(&snapshot_paths(config)[1]),
-            knows_no_files: found.known.is_empty(),
+            is_snapshot_new: found.is_new(&snapshot),
+            may_be_unrecorded: found.has_lost_known_files()
+                || found.known.is_empty() && !is_foreign(&snapshot),
             ..RunEvidence::default()
         };
         if let Some(facts) = &found.facts {
@@ -79,6 +84,11 @@ impl FoundFolder {
     /// Whether the data may differ from the primary's at the saved offset.
     pub(crate) fn has_local_writes(&self) -> bool {
         self.facts.iter().flat_map(|facts| &facts.stop).any(|stop| stop.has_local_writes)
+    }
+
+    /// Whether the files that the last start has found now all look new.
+    pub(super) fn has_lost_known_files(&self) -> bool {
+        self.known.is_empty() && self.facts.iter().any(|facts| facts.knew_files)
     }
 
     /// Whether a file has data that the last run has neither written nor seen.

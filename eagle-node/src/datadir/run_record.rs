@@ -62,6 +62,8 @@ pub(super) struct RunFacts {
     pub(super) lock: FileStamp,
     /// `load-snapshot`, and the file that it has named.
     pub(super) load_snapshot: (String, Option<FileFingerprint>),
+    /// The record of known files had entries, so it is lost if it has none.
+    pub(super) knew_files: bool,
     /// The incarnations of a member's resharded pools, by the ID of the first.
     pub(super) resharded: Vec<(u64, u64)>,
     pub(super) stop: Option<StopFacts>,
@@ -136,7 +138,8 @@ impl PoolSet {
             let next = pools.next_incarnation(dir, config.sync()).map_err(StartError::File)?;
             resharded.push((new_pool_id, next));
         }
-        if let Err(error) = KnownFiles::read(config).update(&loadable_files(config), &[], true) {
+        let files = loadable_files(config);
+        if let Err(error) = KnownFiles::read(config).update(&files, &[], true) {
             tracing::warn!("The record of loaded files cannot be written: {error}");
         }
         let name = &config.import.snapshot;
@@ -148,6 +151,7 @@ impl PoolSet {
             boot_id: boot_id(),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?.unwrap_or_default(),
             load_snapshot: (name.clone(), named.flatten()),
+            knew_files: files.iter().any(|file| FileFingerprint::of_data(file).is_some()),
             resharded,
             ..RunFacts::default()
         };

@@ -6,7 +6,7 @@ use eagle_tests::{
     cluster::text,
     ports::free_port,
     process::{ServerProcess, run_eagledb},
-    raw_client::RawClient,
+    raw_client::{RawClient, encode},
     wait::{TIMEOUT, wait_until},
 };
 use tempfile::TempDir;
@@ -98,9 +98,24 @@ fn a_snapshot_that_an_earlier_start_has_seen_counts_when_it_is_put_back() {
 }
 
 #[test]
+fn an_append_only_file_stands_in_for_missing_pools_only_once() {
+    // The record of files is empty before it, and lost after it.
+    let (folder, options) = (new_folder(), ["--appendonly", "yes"]);
+    stop(start(&folder, &options));
+    fs::write(folder.path().join("dump.rdb"), snapshot("older")).expect("a file");
+    let aof = encode(&[b"SET", b"source", b"newer"]);
+    fs::write(folder.path().join("appendonly.aof"), aof).expect("a file");
+    run_in(&folder, "rm shard-*");
+    let server = start(&folder, &options);
+    assert_eq!(call(&server, "GETDEL source"), "newer");
+    drop(server);
+    run_in(&folder, "rm shard-* *.known");
+    assert!(try_start(&folder, &options).is_none());
+}
+
+#[test]
 fn the_own_snapshot_never_stands_in_for_missing_pools() {
-    // Neither a stop without them, new attributes nor a lost record make it one
-    // that was put there.
+    // Neither a stop without them, new attributes nor a lost record make it one that was put there.
     for (is_running, script) in
         [(true, "true"), (false, "chmod 444 dump.rdb"), (false, "rm *.known")]
     {
