@@ -88,9 +88,9 @@ pub(crate) struct RepairState {
 
 /// Whether the node may need this request to get the leader that would confirm its users.
 pub(crate) fn is_repair(row: &CommandRow, args: Args<'_>, node: RepairState) -> bool {
-    // An expired certificate, a wrong announced address or a short timeout can keep nodes apart.
+    // An expired certificate or a wrong announced address can keep the nodes apart.
     let is_repaired = |(name, value): (&[u8], &[u8])| {
-        is_listed("loglevel cluster-node-timeout tls-*-file", name)
+        is_listed("loglevel tls-*-file", name)
             || is_listed("cluster-announce-*", name) && matches!(value, b"" | b"0")
     };
     match row.spec.name {

@@ -184,7 +184,7 @@ impl ControlPlane {
                 // These users have admitted the tool.
                 let (topology, entry) =
                     (self.topology(), TopologyEntry::MigrationStart { migrations });
-                let entry = topology.if_users(topology.users_condition(), entry);
+                let entry = topology.if_users(topology.shared_users().version, entry);
                 let proposal = self.new_proposal(entry);
                 return self.submit_proposal(waiter, proposal);
             }

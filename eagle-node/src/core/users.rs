@@ -230,9 +230,12 @@ pub(super) fn check_confirmed(
     let is_overdue = now.mono_us > sent_us + CONFIRMATION_WAIT_US;
     let holds_locks = session.keys_are_locked() || core.hold.in_transaction();
     // No change of the users replies while a primary without it has its lease. A transaction keeps
-    // its permissions, because a refusal would leave it half done.
-    let is_leased_write =
-        (row.spec.writes() || may_replicate(row.spec)) && (holds_locks || core.has_user_lease(now));
+    // its permissions, because a refusal would leave it half done. On a node without slots, it has
+    // needed no lease to begin.
+    let view = core.slot_view.as_ref().and_then(|slots| slots.view());
+    let had_lease = || view.is_some_and(|view| view.topology.may_serve_keys(view.me));
+    let is_leased_write = (row.spec.writes() || may_replicate(row.spec))
+        && (holds_locks && (!row.spec.writes() || had_lease()) || core.has_user_lease(now));
     let checked_us = if is_overdue { now.mono_us } else { sent_us };
     let is_starting = session.user.is_provisional;
     if !is_starting && (is_leased_write || !core.may_have_revoked(session, checked_us)) {

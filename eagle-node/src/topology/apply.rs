@@ -116,19 +116,29 @@ impl Topology {
         self.apply_entry(entry)
     }
 
-    /// An entry that applies `entry` only while the shared users have this version. Until an
-    /// upgrade is finalized, any other change of the topology makes it fail too.
+    /// An entry that applies `entry` only while the shared users have this version.
+    ///
+    /// Until an upgrade is finalized there is only `IfVersion`, which admits one of all concurrent
+    /// proposals at a time. So it only guards the rare entries that can lose writes.
     pub(crate) fn if_users(&self, users_version: u64, entry: TopologyEntry) -> TopologyEntry {
-        match self.feature_version.allows_user_conditions() {
-            true => TopologyEntry::IfUsers { version: users_version, entry: Box::new(entry) },
-            // `IfVersion` would admit only one of all concurrent proposals at a time.
-            false => entry,
+        match entry {
+            _ if self.feature_version.allows_user_conditions() => {
+                TopologyEntry::IfUsers { version: users_version, entry: Box::new(entry) }
+            }
+            TopologyEntry::ElectPrimary { .. } | TopologyEntry::NodeForget { .. } => {
+                // No topology reaches the highest version.
+                let is_current = self.users.version == users_version;
+                let version = if is_current { self.version } else { u64::MAX };
+                TopologyEntry::IfVersion { version, entry: Box::new(entry) }
+            }
+            _ => entry,
         }
     }
 
-    /// The version that [`Self::if_users`] compares.
-    pub(crate) fn users_condition(&self) -> u64 {
-        self.users.version
+    /// A value that has changed if the condition of [`Self::if_users`] has rejected an entry.
+    pub(crate) fn users_condition(&self) -> (u64, Option<u64>) {
+        let is_any_change = !self.feature_version.allows_user_conditions();
+        (self.users.version, is_any_change.then_some(self.version))
     }
 
     fn finalize_upgrade(

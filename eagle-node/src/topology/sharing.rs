@@ -307,19 +307,20 @@ mod tests {
             let apply = |topology: &mut Topology, entry| {
                 topology.apply(&TopologyProposal { request_id: fastrand::u128(..), entry })
             };
-            let flush = |topology: &Topology, version| {
-                topology.if_users(version, TopologyEntry::FlushScripts { list_id: 1 })
+            let forget = |topology: &Topology, version| {
+                let node = crate::topology::NodeId::new([1; 20]);
+                topology.if_users(version, TopologyEntry::NodeForget { node })
             };
-            let (early, condition) = (flush(&topology, 0), topology.users_condition());
+            let (early, condition) = (forget(&topology, 0), topology.users_condition());
             let is_known = matches!(early, TopologyEntry::IfVersion { .. });
             assert_eq!(is_known, feature_version == FeatureVersion::FIRST);
             let users = vec![("app".to_owned(), None)];
             let deletion = TopologyEntry::SetUsers { base_version: 0, users, is_configured: false };
             assert_eq!(apply(&mut topology, deletion), Ok(()));
             assert_ne!(topology.users_condition(), condition);
-            let entries = [early, flush(&topology, 0), flush(&topology, 1)];
-            let results = entries.map(|entry| apply(&mut topology, entry).is_ok());
-            assert_eq!(results, [false, false, true]);
+            let entries = [early, forget(&topology, 0), forget(&topology, 1)];
+            let results = entries.map(|entry| apply(&mut topology, entry));
+            assert_eq!(results.map(|it| it == Err(TopologyError::Outdated)), [true, true, false]);
         }
     }
 

@@ -171,9 +171,9 @@ fn a_transaction_runs_to_its_end_when_its_replicas_are_gone() {
             sim.deliver_in_turn(client, &on_two_cores(&sim, &requests));
             sim.run_until(turns, |_| false);
             if is_demoted {
-                demote(&mut sim)
+                demote(&mut sim);
             } else {
-                sim.broadcast(|| CoreEvent::Drain)
+                sim.broadcast(|| CoreEvent::Drain);
             }
             sim.run_until(3000, |sim| count_keys(sim) == 3);
             let keys = count_keys(&sim);
