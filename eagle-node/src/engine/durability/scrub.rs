@@ -46,9 +46,10 @@ impl Scrubber {
         self.reading.is_none()
     }
 
-    /// The offset and the bytes of a repair that is not known to be synced.
-    pub(super) fn unsynced_repair(&self) -> Option<(u64, Vec<u8>)> {
-        self.repair.as_ref().map(|(range, _)| (range.start, self.repair_bytes.clone()))
+    /// The offset and the bytes of an unsynced repair. After the sync, its extent may be reused.
+    pub(super) fn unsynced_repair(&self, synced: LogPosition) -> Option<(u64, Vec<u8>)> {
+        let (range, _) = self.repair.as_ref().filter(|(_, position)| synced < *position)?;
+        Some((range.start, self.repair_bytes.clone()))
     }
 }
 

@@ -551,8 +551,6 @@ impl ShardEngine {
         let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !self.draining;
         if std::mem::replace(&mut self.storage.is_disk_full, is_disk_full) != is_disk_full {
             self.log_disk_full(is_disk_full);
-            let change = if is_disk_full { 1 } else { -1 };
-            self.shared.integrity.full_pools.fetch_add(change, Ordering::Relaxed);
         }
         if is_disk_full {
             writing.retry_us = now.mono_us + WRITE_RETRY_US;
@@ -682,8 +680,9 @@ impl ShardEngine {
         }
         if storage.is_idle() {
             let (ranges, scrubber) = (&mut storage.unsynced, &self.scrubber);
+            let synced = self.gate.synced_to();
             let data =
-                || UnsyncedData { ranges: ranges.take(), repair: scrubber.unsynced_repair() };
+                || UnsyncedData { ranges: ranges.take(), repair: scrubber.unsynced_repair(synced) };
             self.shared.integrity.failed_pools.set_unsynced(self.id, data);
         }
     }

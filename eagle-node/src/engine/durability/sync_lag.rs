@@ -5,7 +5,7 @@
 //! Writes after a transaction that another shard has not synced count as unsynced, because a power
 //! failure would roll them back too.
 
-use std::{collections::VecDeque, sync::atomic::Ordering};
+use std::collections::VecDeque;
 
 use eagle_pmem::LogPosition;
 
@@ -57,10 +57,7 @@ impl ShardEngine {
             }
             return;
         }
-        // A full shard syncs no transaction, and only the deletions of writers can free space.
-        let is_any_full = self.shared.integrity.full_pools.load(Ordering::Relaxed) > 0;
-        let synced = if is_any_full { self.gate.synced_to() } else { watermarks.synced };
-        if !self.storage.lag.update(synced, end, now.mono_us) {
+        if !self.storage.lag.update(watermarks.synced, end, now.mono_us) {
             return;
         }
         let position = DurablePosition::new(end, DurabilityLevel::Synced);

@@ -1,6 +1,6 @@
 //! What a node knows about damage in its pools. Each core publishes its shard's part.
 
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
 use eagle_shard::ShardIntegrity;
 
@@ -19,8 +19,6 @@ pub(crate) struct NodeIntegrity {
     pub(crate) has_failed_to_load: AtomicBool,
     /// A write or sync of a pool has failed.
     pub(crate) has_storage_failed: AtomicBool,
-    /// How many pools are repeating a write for lack of space.
-    pub(crate) full_pools: AtomicI32,
     /// A pool's path no longer names the open file. Writes to it succeed, so this is not a failure
     /// that a retry could clear.
     pub(crate) is_pool_unlinked: AtomicBool,
