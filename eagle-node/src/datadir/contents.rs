@@ -152,10 +152,10 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     let is_snapshot = placed == snapshot_paths(config)[1..];
     if last_run.pools == PoolOrigin::Missing {
         // Only a file that is surely not the last run's own may stand in for its pools.
+        let name = &config.import.snapshot;
         let is_named =
-            !config.import.snapshot.is_empty() && placed == [dir.join(&config.import.snapshot)];
-        let is_doubtful = is_snapshot && !is_named && last_run.snapshot != SnapshotOrigin::Placed;
-        placed.retain(|_| !is_doubtful && !found.has_lost_known_files());
+            placed == [dir.join(name)] && facts.is_none_or(|facts| facts.load_snapshot.0 != *name);
+        placed.retain(|_| !is_snapshot || is_named || last_run.snapshot == SnapshotOrigin::Placed);
         return match (&placed[..], facts.and_then(|facts| facts.rescue.as_ref())) {
             ([path], _) | ([], Some(path)) => import(path),
             ([], None)
@@ -164,7 +164,8 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
             {
                 Err(StartError::Pools(format!(
                     "The pools of the last start are missing: check 'pool-dirs' and their mounts. \
-                     To start without their data, remove '{}'.",
+                     To start without their data, or from a file, remove \
+                     '{}'.",
                     dir.join(run_record::FILE_NAME).display()
                 )))
             }

@@ -15,7 +15,7 @@ use crate::{
     cluster::failover::position_file,
     config::Config,
     import::{
-        known_files::{KnownFiles, is_foreign},
+        known_files::{FileFingerprint, KnownFiles, is_foreign},
         source::snapshot_paths,
     },
     last_run::{FileChange, FileStamp, LastRun, RunEvidence},
@@ -63,8 +63,7 @@ impl FoundFolder {
             contradicts_record: (record.zip(found.first_pool))
                 .is_some_and(|(record, pool)| record.contradicts(&pool)),
             is_snapshot_new: found.is_new(&snapshot),
-            may_be_unrecorded: found.has_lost_known_files()
-                || found.known.is_empty() && !is_foreign(&snapshot),
+            may_be_unrecorded: found.known.is_empty() && !is_foreign(&snapshot),
             ..RunEvidence::default()
         };
         if let Some(facts) = &found.facts {
@@ -86,19 +85,19 @@ impl FoundFolder {
         self.facts.iter().flat_map(|facts| &facts.stop).any(|stop| stop.has_local_writes)
     }
 
-    /// Whether the files that the last start has found now all look new.
-    pub(super) fn has_lost_known_files(&self) -> bool {
-        self.known.is_empty() && self.facts.iter().any(|facts| facts.knew_files)
-    }
-
     /// Whether a file has data that the last run has neither written nor seen.
     pub(super) fn is_new(&self, file: &Path) -> bool {
         // Earlier releases record no file that they have only seen, and the first no run at all.
         let is_later = |record: FileStamp| {
             FileStamp::read(file).ok().flatten().is_none_or(|file| !file.is_older_than(record))
         };
+        // What the last start has found is older than its pools, so it cannot stand in for them.
+        let was_found = |facts: &RunFacts| {
+            FileFingerprint::of_data(file).is_some_and(|it| facts.found_files.contains(&it))
+        };
         self.record.is_some_and(|record| self.facts.is_some() || is_later(record))
             && self.known.is_new(file)
+            && !(self.pools.is_empty() && self.facts.as_ref().is_some_and(was_found))
     }
 }
 

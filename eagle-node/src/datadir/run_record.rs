@@ -62,8 +62,8 @@ pub(super) struct RunFacts {
     pub(super) lock: FileStamp,
     /// `load-snapshot`, and the file that it has named.
     pub(super) load_snapshot: (String, Option<FileFingerprint>),
-    /// The record of known files had entries, so it is lost if it has none.
-    pub(super) knew_files: bool,
+    /// The files that it could have loaded. The record of known files may be lost or replaced.
+    pub(super) found_files: Vec<FileFingerprint>,
     /// The incarnations of a member's resharded pools, by the ID of the first.
     pub(super) resharded: Vec<(u64, u64)>,
     pub(super) stop: Option<StopFacts>,
@@ -151,7 +151,7 @@ impl PoolSet {
             boot_id: boot_id(),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?.unwrap_or_default(),
             load_snapshot: (name.clone(), named.flatten()),
-            knew_files: files.iter().any(|file| FileFingerprint::of_data(file).is_some()),
+            found_files: files.iter().filter_map(|file| FileFingerprint::of_data(file)).collect(),
             resharded,
             ..RunFacts::default()
         };
