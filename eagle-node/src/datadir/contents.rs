@@ -155,8 +155,10 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
         let name = &config.import.snapshot;
         let is_named =
             placed == [dir.join(name)] && facts.is_none_or(|facts| facts.load_snapshot.0 != *name);
-        placed.retain(|_| !is_snapshot || is_named || last_run.snapshot == SnapshotOrigin::Placed);
-        return match (&placed[..], facts.and_then(|facts| facts.rescue.as_ref())) {
+        let is_doubtful = is_snapshot && !is_named && last_run.snapshot != SnapshotOrigin::Placed;
+        placed.retain(|_| !is_doubtful);
+        let rescue = facts.and_then(|facts| facts.rescue.as_ref()).filter(|_| !is_doubtful);
+        return match (&placed[..], rescue) {
             ([path], _) | ([], Some(path)) => import(path),
             ([], None)
                 if !config.cluster.has_control_plane()
