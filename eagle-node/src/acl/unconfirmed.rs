@@ -88,9 +88,14 @@ pub(crate) struct RepairState {
 
 /// Whether the node may need this request to get the leader that would confirm its users.
 pub(crate) fn is_repair(row: &CommandRow, args: Args<'_>, node: RepairState) -> bool {
-    // An expired certificate or a wrong announced address can keep the nodes apart.
+    // The setting outlasts the partition, and an extreme one would disable failovers.
+    let is_usual_timeout = |value: &[u8]| {
+        str::from_utf8(value).is_ok_and(|text| matches!(text.parse::<u32>(), Ok(1000..=15_000)))
+    };
+    // An expired certificate, a wrong announced address or a short timeout can keep nodes apart.
     let is_repaired = |(name, value): (&[u8], &[u8])| {
         is_listed("loglevel tls-*-file", name)
+            || is_listed("cluster-node-timeout", name) && is_usual_timeout(value)
             || is_listed("cluster-announce-*", name) && matches!(value, b"" | b"0")
     };
     match row.spec.name {

@@ -28,6 +28,7 @@ fn changes() -> Vec<String> {
         "CONFIG SET maxmemory-policy allkeys-random maxmemory 1",
         "CONFIG SET loglevel notice cluster-announce-port 1",
         "CONFIG SET requirepass own maxclients 999",
+        "CONFIG SET cluster-node-timeout 86400000",
         "CLUSTER FAILOVER TAKEOVER",
         "SCRIPT FLUSH",
         "PUBLISH news text",
