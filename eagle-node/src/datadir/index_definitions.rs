@@ -40,9 +40,9 @@ use crate::{
 
 /// The file's name.
 pub(super) const FILE_NAME: &str = "eagle.search";
-/// Exists while a flush may have removed the keys, but not yet the definitions. It has the ID of
-/// its run. For a flush within an `EXEC` or a script, it has that of the transaction instead, in a
-/// line of JSON, and the new definitions.
+/// Exists while a flush may have removed the keys, but not yet the definitions. A plain flush
+/// writes the ID of its run there. A flush within an `EXEC` or a script writes the transaction's ID
+/// as a line of JSON, followed by the new definitions.
 pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
