@@ -9,7 +9,7 @@ use eagle_resp::Args;
 use eagle_shard::{
     command::args::is_keyword,
     glob::{self, MatchCase},
-    spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec},
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner, CommandSpec},
 };
 
 use crate::table::{self, CommandRow};
@@ -36,34 +36,49 @@ const AFTER_CATCH_UP: &str = "acl|dryrun acl|getuser acl|list acl|log acl|users 
     psubscribe psync pubsub|* punsubscribe script|exists script|kill script|load script|show \
     ssubscribe subscribe sunsubscribe sync unsubscribe";
 
-/// How current a node's shared users must be for a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequiredUsers {
-    /// Even provisional ones will do.
-    Any,
+/// How sure a node is that it has missed no revocation. **A command runs if the node has at least
+/// the level that it requires, or if it [`is_repair`].**
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum UserCertainty {
+    /// Its users may be those from before its start.
+    Provisional,
     /// They were confirmed since the node's start. The primary's lease and a replica's barrier keep
-    /// a revoked login from later data, so an election does not stop these commands.
+    /// a revoked login from later data, so an election does not stop commands on keys.
     CaughtUp,
-    /// They are confirmed now, unless the request [`is_repair`].
+    /// No change of the users replies without this primary, because it has its lease.
+    Leased,
+    /// They are confirmed now.
     Confirmed,
 }
 
-impl RequiredUsers {
-    pub(crate) fn of(row: &CommandRow) -> Self {
-        static BY_ROW: LazyLock<Vec<RequiredUsers>> =
-            LazyLock::new(|| table::all_rows().map(|row| RequiredUsers::find(row.spec)).collect());
+impl UserCertainty {
+    /// The level that a command requires on its own.
+    pub(crate) fn required_by(row: &CommandRow) -> Self {
+        static BY_ROW: LazyLock<Vec<UserCertainty>> =
+            LazyLock::new(|| table::all_rows().map(|row| UserCertainty::find(row.spec)).collect());
         BY_ROW[usize::from(row.index)]
+    }
+
+    /// The same in a transaction or script, which may publish on a replica too, and cannot wait.
+    pub(crate) fn required_in_transaction(row: &CommandRow) -> Self {
+        if publishes(row.spec) { Self::CaughtUp } else { Self::required_by(row) }
     }
 
     fn find(spec: &CommandSpec) -> Self {
         if is_listed(WITH_ANY_USERS, spec.name.as_bytes()) {
-            Self::Any
+            Self::Provisional
         } else if uses_data(spec) || is_listed(AFTER_CATCH_UP, spec.name.as_bytes()) {
             Self::CaughtUp
+        } else if spec.writes() || publishes(spec) {
+            Self::Leased
         } else {
             Self::Confirmed
         }
     }
+}
+
+fn publishes(spec: &CommandSpec) -> bool {
+    spec.group == CommandGroup::PubSub && spec.channels == ChannelArgs::One
 }
 
 fn uses_data(spec: &CommandSpec) -> bool {
@@ -128,11 +143,12 @@ mod tests {
             assert!(rows.any(|row| is_listed(pattern, row.spec.name.as_bytes())), "{pattern}");
         }
         for row in table::all_rows() {
-            let (spec, required) = (row.spec, RequiredUsers::of(row));
-            assert_eq!(required, RequiredUsers::find(spec), "{}", spec.name);
+            let (spec, required) = (row.spec, UserCertainty::required_by(row));
+            assert_eq!(required, UserCertainty::find(spec), "{}", spec.name);
             // Only node commands are checked for confirmed users.
             if spec.writes() && spec.keys.is_empty() && matches!(spec.run, CommandRunner::Node) {
-                assert_eq!(required, RequiredUsers::Confirmed, "{}", spec.name);
+                let levels = [required, UserCertainty::required_in_transaction(row)];
+                assert_eq!(levels, [UserCertainty::Leased; 2], "{}", spec.name);
             }
         }
     }

@@ -17,7 +17,7 @@ use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{call::DbId, search::IndexCatalog};
 
 use crate::{
-    acl::{AclUser, DEFAULT_USER, unconfirmed::RequiredUsers},
+    acl::{AclUser, DEFAULT_USER, unconfirmed::UserCertainty},
     core::metrics::stats::StatsSnapshot,
     origin::{PeerAddr, TurnTime},
     shared::{SharedState, logins::LoginError},
@@ -80,7 +80,8 @@ impl AdminAccess {
         let no_indexes = IndexCatalog::default();
         let may_run = |row: &CommandRow, args: Args<'_>| {
             user.check(row, args, DbId(0), &no_indexes).is_ok()
-                && (!user.is_provisional || RequiredUsers::of(row) == RequiredUsers::Any)
+                && (!user.is_provisional
+                    || UserCertainty::required_by(row) == UserCertainty::Provisional)
         };
         let lists_keys = |row: &CommandRow, args: Args<'_>| user.may_read_all_keys(row, args);
         if !ADMIN_REQUESTS.iter().all(|request| passes(request, &may_run)) {

@@ -13,13 +13,13 @@ use crate::{
     acl::{
         self,
         login::{CertificateNames, LoginRecord},
-        unconfirmed::{self, RepairState, RequiredUsers},
+        unconfirmed::{self, RepairState, UserCertainty},
     },
     audit::{self, AuditActor},
     config::Config,
     core::{
         Core,
-        blocked::{pause_state::may_replicate, table::WakeOn},
+        blocked::table::WakeOn,
         call::{CoreCall, NodeCall, reload_config_on_core},
         cluster::failover_group,
         connection::{CloseState, Session, StopReason, client_info, state::UserState},
@@ -193,7 +193,7 @@ fn check_before_catch_up(
         core.engine.is_node_loading() && !flags.contains(CommandFlags::LOADING);
     if session.is_internal()
         || gets_loading_error
-        || RequiredUsers::of(row) != RequiredUsers::CaughtUp
+        || UserCertainty::required_by(row) != UserCertainty::CaughtUp
     {
         return None;
     }
@@ -214,35 +214,53 @@ fn check_before_catch_up(
     Some(refuse_unconfirmed(core, session))
 }
 
-/// Checks a node command that needs confirmed users ([`unconfirmed`]). Returns `Some` if it is
-/// refused, or waits. Then it starts again with all checks.
+/// How sure this node is of a session's user, for a command that was sent at this monotonic time.
+fn certainty(core: &Core, session: &Session, sent_us: u64, now: TurnTime) -> UserCertainty {
+    // A node that may serve keys begins a transaction only with its lease. The transaction keeps
+    // that level, because a refusal would leave it half done.
+    let view = core.slot_view.as_ref().and_then(|slots| slots.view());
+    let began_with_lease =
+        holds_locks(core, session) && view.is_some_and(|it| it.topology.may_serve_keys(it.me));
+    if session.user.is_provisional {
+        UserCertainty::Provisional
+    } else if !core.may_have_revoked(session, sent_us) {
+        UserCertainty::Confirmed
+    } else if began_with_lease || core.has_user_lease(now) {
+        UserCertainty::Leased
+    } else {
+        UserCertainty::CaughtUp
+    }
+}
+
+fn holds_locks(core: &Core, session: &Session) -> bool {
+    session.keys_are_locked() || core.hold.in_transaction()
+}
+
+/// Checks a node command that needs more than [`check_provisional`] ensures. Returns `Some` if it
+/// is refused, or waits. Then it starts again with all checks.
 pub(super) fn check_confirmed(
     core: &mut Core,
     session: &mut Session,
     (row, args): (&CommandRow, Args<'_>),
     now: TurnTime,
 ) -> Option<DispatchFlow> {
-    if RequiredUsers::of(row) != RequiredUsers::Confirmed || session.is_of_node() {
+    if UserCertainty::required_by(row) <= UserCertainty::CaughtUp || session.is_of_node() {
         return None;
     }
     // On a slow link, each confirmation has expired when it arrives.
     let sent_us = session.access.awaits_users_since_us.take().unwrap_or(now.mono_us);
     let is_overdue = now.mono_us > sent_us + CONFIRMATION_WAIT_US;
-    let holds_locks = session.keys_are_locked() || core.hold.in_transaction();
-    // No change of the users replies while a primary without it has its lease. A transaction keeps
-    // its permissions, because a refusal would leave it half done. On a node without slots, it has
-    // needed no lease to begin.
-    let view = core.slot_view.as_ref().and_then(|slots| slots.view());
-    let had_lease = || view.is_some_and(|view| view.topology.may_serve_keys(view.me));
-    let is_leased_write = (row.spec.writes() || may_replicate(row.spec))
-        && (holds_locks && (!row.spec.writes() || had_lease()) || core.has_user_lease(now));
-    let checked_us = if is_overdue { now.mono_us } else { sent_us };
-    let is_starting = session.user.is_provisional;
-    if !is_starting && (is_leased_write || !core.may_have_revoked(session, checked_us)) {
+    let holds_locks = holds_locks(core, session);
+    let required = match holds_locks {
+        true => UserCertainty::required_in_transaction(row),
+        false => UserCertainty::required_by(row),
+    };
+    let level = certainty(core, session, if is_overdue { now.mono_us } else { sent_us }, now);
+    if level >= required {
         return None;
     }
     let state = core.shared.cluster.view().map(|view| RepairState {
-        is_starting,
+        is_starting: level == UserCertainty::Provisional,
         is_alone: view.topology.nodes().count() == 1,
         is_sole_voter: view.raft.voters.iter().eq([&view.me]),
     });

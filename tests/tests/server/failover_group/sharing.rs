@@ -6,6 +6,7 @@ use eagle_tests::{
     cluster::{ClusterNode, TestCluster},
     ports::free_port,
     process::eagledb_path,
+    wait::wait_until,
 };
 
 use super::fixture::{Connection, LONG_TIMEOUT, PATIENCE, TestGroup, show, words};
@@ -324,4 +325,25 @@ fn an_importing_node_without_a_leader_refuses_flushes_searches_and_proposals() {
         call(target, "CLUSTER SETSLOT 0 STABLE")
             .ends_with("has not caught up with the shared users")
     );
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn a_node_without_slots_or_a_leader_loads_no_function_in_a_transaction() {
+    // It needs no lease to begin one, and would run the function on the slots that it gets later.
+    let cluster = TestCluster::start(4, &["--cluster-share-users", "yes"]);
+    cluster.create(3);
+    cluster.meet(3, 0);
+    cluster.await_voters(3);
+    let connect = || Connection::open(cluster.nodes[3].process.address(), PATIENCE).expect("up");
+    let exec = |request: Vec<String>| {
+        show(&connect().pipeline(&[words("MULTI"), request, words("EXEC")]).expect("a reply"))
+    };
+    wait_until("confirmed users", || exec(words("CONFIG SET timeout 0")) == "OK");
+    cluster.nodes[..3].iter().for_each(|node| node.process.signal("STOP"));
+    wait_until("unconfirmed users", || exec(words("CONFIG SET timeout 0")).contains("caught up"));
+    let code = "#!lua name=planted\nredis.register_function('f', function() end)";
+    let reply = exec([words("FUNCTION LOAD"), vec![code.into()]].concat());
+    assert!(reply.contains("has not caught up"), "{reply}");
+    assert_eq!(connect().text("FUNCTION LIST"), "");
 }
