@@ -165,6 +165,47 @@ fn a_repair_that_fails_is_finished_before_the_restart() {
 }
 
 #[test]
+fn a_synced_repair_is_not_repeated_after_a_later_failure() {
+    // The scrub is turned off before it sees that sync, and other values take the repaired place.
+    let options = "--pool file --shards 1 --scrub-mb-per-second 4 --scrub-period 0 \
+                   --enable-debug-command yes";
+    let node = ServerProcess::eagledb(&Vec::from_iter(options.split(' ')));
+    let (mut conn, path) = (RawClient::connect(node.address()), node.dir().join("shard-00.pool"));
+    let value = |round: u8| char::from(b'a' + round % 26).to_string().repeat(10_000);
+    let write_all = |conn: &mut RawClient, round: u8| {
+        (0..300).for_each(|key| drop(conn.call(&["SET", &format!("k{key}"), &value(round)])));
+        conn.call(&["WAITAOF", "1", "0", "0"]);
+    };
+    write_all(&mut conn, 0);
+    wait_until("the last sync is recorded", || info(&mut conn, "eagle_syncs_unrecorded") == 0);
+    conn.call(&["DEBUG", "STORAGE", "DELAY-SYNC", "500"]);
+    let file = File::options().read(true).write(true).open(&path).expect("a pool");
+    let bytes = std::fs::read(&path).expect("a pool");
+    let offset = bytes.windows(64).position(|it| it == [b'a'; 64]).expect("a value") as u64 + 32;
+    file.write_all_at(b"A", offset).expect("a write");
+    wait_above(&mut conn, "eagle_scrub_damaged", 0);
+    conn.call(&["CONFIG", "SET", "scrub-mb-per-second", "0"]);
+    conn.call(&["DEBUG", "STORAGE", "OFF"]);
+    let mut round = 0;
+    wait_until("the extent is reused", || {
+        round = round % 25 + 1;
+        write_all(&mut conn, round);
+        conn.call(&["BGREWRITEAOF"]);
+        let mut found = [0; 16];
+        file.read_exact_at(&mut found, offset).expect("a read");
+        found == [b'a' + round; 16]
+    });
+    conn.call(&["DEBUG", "STORAGE", "FAIL-SYNC", "5"]);
+    conn.call(&["SET", "last", "1"]);
+    assert!(node.wait_for_log("pool failed"));
+    conn.call(&["DEBUG", "STORAGE", "OFF"]);
+    assert!(node.wait_for_log("The server restarts itself"));
+    let mut found = [0; 16];
+    file.read_exact_at(&mut found, offset).expect("a read");
+    assert_ne!(found, [b'a'; 16], "{}", node.log());
+}
+
+#[test]
 fn a_restart_continues_the_period_and_the_pass() {
     // The saved progress is edited: the first shard's last pass has just ended, and the second's
     // two days ago, with a new one in progress at the third extent. The rate is so high that the

@@ -251,6 +251,25 @@ fn a_journal_is_not_trusted_after_a_pool_was_replaced() {
 
 #[test]
 #[ignore = "needs a file system that overwrites in place, such as ext4"]
+fn a_journal_is_not_trusted_after_a_failed_sync() {
+    // The pool may have writes that were never recorded.
+    assert!(can_keep_journal());
+    let (primary, replica) = start_primary_and_replica(["2", "2"]);
+    for line in ["DEBUG STORAGE FAIL-SYNC 5", "SET own 1"] {
+        call(&primary, line);
+    }
+    assert!(primary.wait_for_log("pool failed"));
+    wait_until(&primary, "it has no journal", || {
+        call(&primary, "INFO replication").contains("eagle_rewind_ready:0")
+    });
+    assert_eq!(call(&replica, "REPLICAOF NO ONE"), "OK");
+    let former = restart(primary, || {});
+    replicate(&former, &replica);
+    assert_converges(&replica, &former, 1, "a sync has failed");
+}
+
+#[test]
+#[ignore = "needs a file system that overwrites in place, such as ext4"]
 fn a_rewind_that_is_interrupted_is_finished_by_the_next_start() {
     // The successor is gone too. The stream since its promotion is longer than the backlog.
     assert!(can_keep_journal());
