@@ -141,39 +141,30 @@ const MOVE_POOLS: &str = "move the files 'shard-*' and 'eagle.pools' away";
 fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPlan>, StartError> {
     let (last_run, facts, dir) = (found.last_run, found.facts.as_ref(), config.data_dir());
     let failed = |error: ImportError| StartError::Import(error.to_string());
-    let import =
-        |path: &Path| ImportPlan::for_placed_file(dir.join(path)).map(Some).map_err(failed);
+    let import = |path: &Path| ImportPlan::for_placed_file(path.into()).map(Some).map_err(failed);
     let plan = ImportPlan::find(config, found.first_pool.is_some(), config.pool != PoolMode::None);
     let is_retry = matches!(&plan, Ok(Some(plan)) if plan.is_retry());
     if is_retry || last_run.pools == PoolOrigin::New || !config.replica.primary.is_empty() {
         return plan.map_err(failed);
     }
-    let mut placed = placed_files(config, found);
-    let is_snapshot = placed == snapshot_paths(config)[1..];
+    let placed = placed_files(config, found);
     if last_run.pools == PoolOrigin::Missing {
-        // Only a file that is surely not the last run's own may stand in for its pools.
-        let name = &config.import.snapshot;
-        let is_named =
-            placed == [dir.join(name)] && facts.is_none_or(|facts| facts.load_snapshot.0 != *name);
-        let is_doubtful = is_snapshot && !is_named && last_run.snapshot != SnapshotOrigin::Placed;
-        placed.retain(|_| !is_doubtful);
-        let rescue = facts.and_then(|facts| facts.rescue.as_ref()).filter(|_| !is_doubtful);
-        return match (&placed[..], rescue) {
-            ([path], _) | ([], Some(path)) => import(path),
-            ([], None)
-                if !config.cluster.has_control_plane()
-                    || !has_in_sync_peer(&dir.join(&config.cluster.file)) =>
-            {
-                Err(StartError::Pools(format!(
-                    "The pools of the last start are missing: check 'pool-dirs' and their mounts. \
-                     To start without their data, or from a file, remove \
-                     '{}'.",
-                    dir.join(run_record::FILE_NAME).display()
-                )))
-            }
-            _ => plan.map_err(failed),
+        // Any file may be older than the pools, so only the one that the last run has named may
+        // replace them, and only if the operator has not offered another since.
+        let rescue = facts.and_then(|facts| facts.rescue.as_ref()).map(|path| dir.join(path));
+        let can_sync =
+            config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
+        return match rescue.filter(|rescue| placed.iter().all(|path| path == rescue)) {
+            Some(rescue) => import(&rescue),
+            None if can_sync => plan.map_err(failed),
+            None => Err(StartError::Pools(format!(
+                "The pools of the last start are missing: check 'pool-dirs' and their mounts. To \
+                 start without their data, or from a file, remove '{}'.",
+                dir.join(run_record::FILE_NAME).display()
+            ))),
         };
     }
+    let is_snapshot = placed == snapshot_paths(config)[1..];
     let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);
     let may_fill_pools = is_empty
         && last_run.end == RunEnd::Stopped

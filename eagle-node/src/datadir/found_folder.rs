@@ -15,7 +15,7 @@ use crate::{
     cluster::failover::position_file,
     config::Config,
     import::{
-        known_files::{FileFingerprint, KnownFiles, is_foreign},
+        known_files::{KnownFiles, is_foreign},
         source::snapshot_paths,
     },
     last_run::{FileChange, FileStamp, LastRun, RunEvidence},
@@ -91,13 +91,8 @@ impl FoundFolder {
         let is_later = |record: FileStamp| {
             FileStamp::read(file).ok().flatten().is_none_or(|file| !file.is_older_than(record))
         };
-        // What the last start has found is older than its pools, so it cannot stand in for them.
-        let was_found = |facts: &RunFacts| {
-            FileFingerprint::of_data(file).is_some_and(|it| facts.found_files.contains(&it))
-        };
         self.record.is_some_and(|record| self.facts.is_some() || is_later(record))
             && self.known.is_new(file)
-            && !(self.pools.is_empty() && self.facts.as_ref().is_some_and(was_found))
     }
 }
 

@@ -62,12 +62,10 @@ pub(super) struct RunFacts {
     pub(super) lock: FileStamp,
     /// `load-snapshot`, and the file that it has named.
     pub(super) load_snapshot: (String, Option<FileFingerprint>),
-    /// The files that it could have loaded. The record of known files may be lost or replaced.
-    pub(super) found_files: Vec<FileFingerprint>,
     /// The incarnations of a member's resharded pools, by the ID of the first.
     pub(super) resharded: Vec<(u64, u64)>,
     pub(super) stop: Option<StopFacts>,
-    /// The snapshot that has the data of deleted pools.
+    /// The snapshot that replaces deleted pools.
     pub(super) rescue: Option<PathBuf>,
 }
 
@@ -138,8 +136,7 @@ impl PoolSet {
             let next = pools.next_incarnation(dir, config.sync()).map_err(StartError::File)?;
             resharded.push((new_pool_id, next));
         }
-        let files = loadable_files(config);
-        if let Err(error) = KnownFiles::read(config).update(&files, &[], true) {
+        if let Err(error) = KnownFiles::read(config).update(&loadable_files(config), &[], true) {
             tracing::warn!("The record of loaded files cannot be written: {error}");
         }
         let name = &config.import.snapshot;
@@ -151,7 +148,6 @@ impl PoolSet {
             boot_id: boot_id(),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?.unwrap_or_default(),
             load_snapshot: (name.clone(), named.flatten()),
-            found_files: files.iter().filter_map(|file| FileFingerprint::of_data(file)).collect(),
             resharded,
             ..RunFacts::default()
         };
@@ -211,7 +207,7 @@ impl PoolSet {
     }
 }
 
-/// Records that this snapshot has the data of pools that were deleted.
+/// Records that this snapshot replaces pools that were deleted.
 pub(super) fn record_rescue(config: &Config, snapshot: &Path) -> io::Result<()> {
     let (dir, path) = (config.data_dir(), config.data_dir().join(FILE_NAME));
     let mut record = file_ops::retry(|| RunRecord::read(&path))?.unwrap_or_default();

@@ -197,7 +197,7 @@ impl FolderModel {
         assert_eq!(call(&server, "FT.CREATE later SCHEMA name TEXT"), "OK");
         stop(server);
         self.run_script(
-            &format!(r#"{DELETE_POOLS} snapshots/dump.rdb; cp "$0"/dump.rdb ."#),
+            &format!(r#"{DELETE_POOLS} eagle.pools snapshots/dump.rdb; cp "$0"/dump.rdb ."#),
             &copy,
         );
         self.keys = keys;

@@ -98,19 +98,34 @@ fn a_snapshot_that_an_earlier_start_has_seen_counts_when_it_is_put_back() {
 }
 
 #[test]
-fn an_append_only_file_stands_in_for_missing_pools_only_once() {
-    // The record of files is empty before it, and lost after it.
-    let (folder, options) = (new_folder(), ["--appendonly", "yes"]);
-    stop(start(&folder, &options));
-    fs::write(folder.path().join("dump.rdb"), snapshot("older")).expect("a file");
-    let aof = encode(&[b"SET", b"source", b"newer"]);
-    fs::write(folder.path().join("appendonly.aof"), aof).expect("a file");
-    run_in(&folder, "rm shard-*");
-    let server = start(&folder, &options);
-    assert_eq!(call(&server, "GETDEL source"), "newer");
-    drop(server);
-    run_in(&folder, "rm shard-* *.known");
-    assert!(try_start(&folder, &options).is_none());
+fn no_file_replaces_missing_pools_until_their_record_is_removed() {
+    for (name, contents) in [
+        ("appendonly.aof", encode(&[b"SET", b"source", b"placed"])),
+        ("dump.rdb", snapshot("placed")),
+    ] {
+        let (folder, options) = (new_folder(), ["--appendonly", "yes"]);
+        stop(start(&folder, &options));
+        fs::write(folder.path().join(name), contents).expect("a file");
+        run_in(&folder, "rm shard-*");
+        assert!(try_start(&folder, &options).is_none(), "{name}");
+        run_in(&folder, "rm eagle.pools");
+        assert_eq!(call(&start(&folder, &options), "GET source"), "placed");
+    }
+}
+
+#[test]
+fn a_new_file_beside_the_snapshot_of_deleted_pools_stops_the_start() {
+    // Without the record of files, it cannot be told from the server's own.
+    for script in ["true", "rm *.known"] {
+        let (folder, server) = flushed_server();
+        run_in(&folder, "rm shard-*");
+        stop(server);
+        run_in(&folder, &format!("{script}; rm dump.rdb"));
+        fs::write(folder.path().join("dump.rdb"), snapshot("backup")).expect("a file");
+        assert!(try_start(&folder, &[]).is_none(), "{script}");
+        run_in(&folder, "rm dump.rdb");
+        assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "0", "{script}");
+    }
 }
 
 #[test]
@@ -277,6 +292,7 @@ fn a_snapshot_that_replaces_the_pools_of_a_running_server_is_loaded() {
     // The server's own old snapshot does not count, even without its record.
     for (script, keys) in [
         ("cp dump.rdb .upload; rm -r ./*; mv .upload dump.rdb", "1000"),
+        ("cp dump.rdb .upload; rm shard-*; mv .upload dump.rdb", "1000"),
         ("rm -r shard-* eagle.*", "1"),
     ] {
         let (folder, server) = flushed_server();
@@ -414,7 +430,7 @@ fn a_forced_shutdown_right_after_a_deletion_attempts_a_snapshot() {
 #[test]
 fn an_import_into_new_pools_has_only_the_definitions_of_its_snapshot() {
     // The later ones are kept in files that no start loads.
-    for script in ["rm shard-*", "rm *.pool eagle.pools"] {
+    for script in ["rm shard-* eagle.pools", "rm *.pool eagle.pools"] {
         let folder = new_folder();
         let server = start(&folder, &[]);
         let define = |name: &str| {

@@ -41,8 +41,8 @@ const ROWS: &str = "\
 | their record | --replicaof HOST PORT | nothing | |
 | their record, their snapshot | | refuses to start | |
 | their record, dump.rdb | | refuses to start | |
-| the record of 0.4.0, dump.rdb | | dump.rdb | |
-| their record, other.rdb | --load-snapshot other.rdb | other.rdb | |
+| the record of 0.4.0, dump.rdb | | refuses to start | |
+| their record, other.rdb | --load-snapshot other.rdb | refuses to start | |
 | pools, one of them missing | | refuses to start | |
 | pools, one of them older | | refuses to start | |
 | pools, one of them truncated | | refuses to start | |

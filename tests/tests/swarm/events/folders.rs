@@ -200,7 +200,7 @@ fn restore_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
         true => &["mv ../dump.rdb ."],
         false => &[
             "rm -rf ./*; cp ../dump.rdb .",
-            "find . -name 'shard-*' -delete; rm -rf snapshots; mv ../dump.rdb .",
+            "find . -name 'shard-*' -delete; rm -rf eagle.pools snapshots; mv ../dump.rdb .",
         ],
     };
     change_files(it, 0, scripts);
