@@ -619,7 +619,7 @@ fn blank_config() -> Config {
         io_backend: IoBackendChoice::Auto,
         spin_us: 0,
         lends_cores: false,
-        pipeline_order: PipelineOrder::Runs,
+        pipeline_order: PipelineOrder::Strict,
         moves_connections: false,
         scheduler_cpus: 0,
         databases: 0,

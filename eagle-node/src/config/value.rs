@@ -399,7 +399,7 @@ impl PoolMode {
 pub enum PipelineOrder {
     /// All.
     Strict,
-    /// All, except within a run of one write command.
+    /// Another name of `Strict`.
     Runs,
     /// Those on the same shard.
     Shard,

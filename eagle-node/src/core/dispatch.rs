@@ -293,7 +293,7 @@ impl Core {
             self.prefetch_batch(session.db, resolved, requests, bytes);
         }
         if order::applies(self, session)
-            && (order::assign_roles(self, session, resolved) || self.hold.load.serves_node)
+            && (order::assign_roles(session, resolved) || self.hold.load.serves_node)
         {
             hold::pipeline::prefetch(self, session, resolved, now);
         }

@@ -109,8 +109,6 @@ pub enum PipelineRole {
     Uniform,
     /// It came with requests that must.
     Mixed,
-    /// It is in a run of one write command.
-    Run,
 }
 
 /// The request metadata, which travels with a command to other cores.

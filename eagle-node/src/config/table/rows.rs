@@ -223,12 +223,11 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("If a command needs a shard whose thread sleeps, the thread of the client executes \
                that part itself. This saves CPU time and shortens replies. With 'no', each thread \
                is woken for its own shard, and none holds others for a transaction."),
-    live("pipeline-order", ValueFormat::Choice(PipelineOrder::NAMES), "runs",
+    live("pipeline-order", ValueFormat::Choice(PipelineOrder::NAMES), "strict",
         ConfigField::PipelineOrder, "which pipelined commands take effect in the order sent")
         .long("With 'strict', all commands of a connection take effect in order, as in Redis. \
-               'runs' exempts bulk loads: eight or more consecutive writes of the same command \
-               may take effect in any order among themselves. 'shard' only orders the commands \
-               on the same shard. Replies are always in order."),
+               'runs' means the same. 'shard' only orders the commands on the same shard, which \
+               makes deep pipelines of writes faster. Replies are always in order."),
     live("move-connections", ValueFormat::Flag, "yes",
         ConfigField::Flag(field!(moves_connections)),
         "move connections to the threads that suit their requests")

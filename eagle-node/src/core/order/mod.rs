@@ -9,19 +9,14 @@
 //! | --- | --- |
 //! | reads after reads | they are checked, and repeated if their order mattered ([`reads`]) |
 //! | those on idle cores | the client's thread runs them at once ([`super::hold::pipeline`]) |
-//! | a *run* of one write command, with `pipeline-order runs` | a bulk load needs no order |
 //! | those within a transaction | nobody sees a part of it |
 //! | replayed ones | a batch of the stream is a transaction, and imported keys are not served yet |
 
 pub(crate) mod reads;
 pub(crate) mod state;
 
-use std::ptr;
-
 use eagle_pmem::LogPosition;
-use eagle_shard::spec::CommandSpec;
 
-use self::state::AllowedOverlap;
 use crate::{
     config::PipelineOrder,
     core::{
@@ -38,9 +33,6 @@ use crate::{
     origin::{ConnId, CoreId, TurnTime},
 };
 
-/// The minimum length of a run.
-const RUN_MIN: usize = 8;
-
 /// Whether the rule applies to a session's next command.
 #[inline]
 pub(crate) fn applies(core: &Core, session: &Session) -> bool {
@@ -51,47 +43,20 @@ pub(crate) fn applies(core: &Core, session: &Session) -> bool {
 }
 
 /// Gives the requests of a batch their roles. Returns whether it is mixed.
-pub(crate) fn assign_roles(
-    core: &Core,
-    session: &mut Session,
-    batch: &mut [DecodedRequest],
-) -> bool {
+pub(crate) fn assign_roles(session: &mut Session, batch: &mut [DecodedRequest]) -> bool {
     session.order.is_pipelining |= batch.len() > 1;
     if !session.order.is_pipelining {
         return false;
     }
-    let (mut first_owner, mut has_other_owner) = (None, false);
-    let (mut has_writes, mut groups) = (false, 0);
-    // Only requests that were received together, or are still in flight, form a run. Otherwise a
-    // client that repeats `SET data; SET ready` would have one.
-    let mut may_continue = session.replies.has_pending_effects();
-    let address = |request: &DecodedRequest| request.spec().map(ptr::from_ref);
-    for same in batch.chunk_by_mut(|first, second| address(first) == address(second)) {
-        let may_continue = std::mem::take(&mut may_continue);
-        let Some(spec) = same[0].spec().filter(|_| same[0].key.is_some()) else { continue };
-        let is_run = spec.writes()
-            && core.config.pipeline_order == PipelineOrder::Runs
-            && (same.len() >= RUN_MIN || may_continue && session.continues_run(spec));
-        let owner = *first_owner.get_or_insert(same[0].owner);
-        has_other_owner |= same.iter().any(|request| request.owner != owner);
-        has_writes |= !reads::is_read(spec);
-        groups += if is_run { 1 } else { same.len() };
-        let role = if is_run { PipelineRole::Run } else { PipelineRole::Uniform };
-        same.iter_mut().for_each(|request| request.role = role);
+    let (mut first_owner, mut has_other_owner, mut has_writes) = (None, false, false);
+    for request in batch.iter().filter(|request| request.key.is_some()) {
+        has_other_owner |= *first_owner.get_or_insert(request.owner) != request.owner;
+        has_writes |= request.spec().is_some_and(|spec| !reads::is_read(spec));
     }
-    let is_mixed = has_other_owner && has_writes && groups > 1;
-    if is_mixed {
-        let others = batch.iter_mut().filter(|request| request.role == PipelineRole::Uniform);
-        others.for_each(|request| request.role = PipelineRole::Mixed);
-    }
+    let is_mixed = has_other_owner && has_writes;
+    let role = if is_mixed { PipelineRole::Mixed } else { PipelineRole::Uniform };
+    batch.iter_mut().filter(|it| it.key.is_some()).for_each(|request| request.role = role);
     is_mixed
-}
-
-impl Session {
-    fn continues_run(&self, spec: &CommandSpec) -> bool {
-        self.order.overlap == AllowedOverlap::Run
-            && self.activity.last_command.is_some_and(|last| ptr::eq(last, spec))
-    }
 }
 
 /// Whether a data command must wait. If so, stops the session. `shard` is the one on which it runs
@@ -103,35 +68,18 @@ pub(crate) fn command_waits(
     RequestContext { meta, now, .. }: &mut RequestContext<'_>,
     shard: Option<CoreId>,
 ) -> bool {
-    let overlap = match meta.role {
-        _ if shard.is_none() => AllowedOverlap::Nothing,
-        PipelineRole::Run => AllowedOverlap::Run,
-        PipelineRole::Uniform | PipelineRole::Mixed
-            if reads::is_read(meta.spec) && !session.replies.is_muted() =>
-        {
-            AllowedOverlap::Reads
-        }
-        _ => AllowedOverlap::Nothing,
-    };
-    let joins = match overlap {
-        AllowedOverlap::Run => session.continues_run(meta.spec),
-        AllowedOverlap::Reads => session.order.accepts_read(),
-        AllowedOverlap::Nothing => false,
-    };
-    if joins {
+    let may_overlap = shard.is_some()
+        && meta.role != PipelineRole::Single
+        && reads::is_read(meta.spec)
+        && !session.replies.is_muted();
+    if may_overlap && session.order.accepts_read() {
         session.order.shard = shard.filter(|_| session.order.shard == shard);
+    } else if waits(core, session, shard, meta.spec.writes(), *now) {
+        return true;
     } else {
-        // The rest of a run must not overtake what its first write is queued behind.
-        let queue = shard.filter(|_| overlap != AllowedOverlap::Run);
-        if waits(core, session, queue, meta.spec.writes(), *now) {
-            return true;
-        }
-        session.order.shard = shard;
-        if !session.replies.has_pending_effects() {
-            session.order.overlap = overlap;
-        }
+        session.order.has_only_reads = may_overlap && !session.replies.has_pending_effects();
     }
-    if let Some(shard) = shard.filter(|_| session.order.overlap == AllowedOverlap::Reads) {
+    if let Some(shard) = shard.filter(|_| session.order.has_only_reads) {
         meta.unchanged_since = Some(reads::change_count(core, shard));
     }
     false
@@ -150,7 +98,7 @@ pub(crate) fn waits(
     if session.replies.has_pending_effects() && (shard.is_none() || shard != session.order.shard) {
         return stop(core, session);
     }
-    (session.order.shard, session.order.overlap) = (shard, AllowedOverlap::Nothing);
+    (session.order.shard, session.order.has_only_reads) = (shard, false);
     // A read of several shards may open a batch, which later writes join.
     shard.is_none_or(|shard| writes && shard != core.id)
         && waits_for_local_writes(core, session, now)
@@ -206,7 +154,7 @@ pub(crate) fn on_started(
     log_start: LogPosition,
 ) {
     if context.meta.scope.is_locked() {
-        session.order.overlap = AllowedOverlap::Nothing;
+        session.order.has_only_reads = false;
     }
     if let Some(shard) = shard.filter(|_| context.meta.unchanged_since.is_some()) {
         if session.replies.has_pending_effects() {

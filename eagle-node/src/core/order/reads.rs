@@ -11,7 +11,6 @@
 
 use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec};
 
-use super::state::AllowedOverlap;
 use crate::{
     core::{Core, connection::Session, rpc::message::OrderNotice},
     engine::request::{RequestContext, RequestId, RequestKind},
@@ -50,7 +49,7 @@ pub(crate) fn check(core: &mut Core, from: CoreId, id: RequestId, context: &Requ
 /// Repeats the first discarded reads, up to the next change of shard.
 #[cold]
 pub(super) fn repeat(core: &mut Core, session: &mut Session) {
-    session.order.overlap = AllowedOverlap::Nothing;
+    session.order.has_only_reads = false;
     let (conn, reads) = (session.conn, session.order.reads.as_mut().expect("some are discarded"));
     for (request, shard, context) in reads.take_next_discarded() {
         let id = RequestId::Reply { conn, request };

@@ -13,23 +13,13 @@ use crate::{
 /// No more reads overlap once those that are kept have this many bytes.
 const READS_BYTES_MAX: usize = 128 << 10;
 
-/// Which commands may start on any shard, although those in flight have not been applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum AllowedOverlap {
-    #[default]
-    Nothing,
-    /// Reads, because all in flight are checked reads.
-    Reads,
-    /// The rest of their run.
-    Run,
-}
-
 /// The pipeline of a session. Its reply queue knows which commands are in flight.
 #[derive(Debug, Default)]
 pub(crate) struct OrderState {
     /// The shard that has all commands in flight, if one has.
     pub(super) shard: Option<CoreId>,
-    pub(super) overlap: AllowedOverlap,
+    /// All commands in flight are checked reads, so another read may start on any shard.
+    pub(super) has_only_reads: bool,
     pub(crate) reads: Option<Box<CheckedReads>>,
     /// The end of its last write in the log of its own core.
     pub(crate) local_writes_end: LogPosition,
@@ -41,7 +31,7 @@ impl OrderState {
     /// Whether a read may join those in flight.
     #[inline]
     pub(super) fn accepts_read(&self) -> bool {
-        self.overlap == AllowedOverlap::Reads
+        self.has_only_reads
             && self.reads.as_ref().is_some_and(|reads| !reads.has_discarded())
             && self.memory() < READS_BYTES_MAX
     }

@@ -15,13 +15,15 @@ use fastrand::Rng;
 
 use super::{
     AtomicOp, CLIENTS, KEYS, command_on, is_linearizable, keyed_command, keys,
-    recorder::{HistoryRecorder, RUN_MIN, take_replies},
+    recorder::{HistoryRecorder, take_replies},
     replica::{is_stream_ordered, states_seen_on_replica},
 };
 use crate::replication_stream::{start_stream, stream};
 
 /// No further pipeline starts once a history has this many operations.
 const OPERATIONS: usize = 100;
+/// The usual length of a series of one write command, as in a bulk load.
+const RUN_LEN: usize = 8;
 /// A script yields several times in a loop of this length.
 const YIELDING_LOOPS: u32 = 100_000;
 
@@ -68,7 +70,7 @@ impl PipelineWorkload {
         let (name, count, others) = match client {
             0 if self.rng.u8(..3) == 0 => {
                 let name = if self.rng.bool() { "SET" } else { "INCR" };
-                (name, self.rng.usize(RUN_MIN - 1..RUN_MIN + 3), 2)
+                (name, self.rng.usize(RUN_LEN - 1..RUN_LEN + 3), 2)
             }
             0 | 1 => ("SET", self.rng.usize(..3), self.rng.usize(1..5)),
             _ => ("GET", self.rng.usize(2..7), self.rng.usize(..2)),
@@ -121,7 +123,7 @@ impl PipelineCase {
             sim.enable_cold_records();
         }
         let mut recorder = HistoryRecorder::new(sim);
-        (recorder.order, recorder.ack_interval) = (pipeline_order, ack_interval);
+        recorder.ack_interval = ack_interval;
         let mut hot_keys = keys();
         rng.shuffle(&mut hot_keys);
         hot_keys.truncate(rng.usize(2..=KEYS));
@@ -232,8 +234,7 @@ fn pipelines_take_effect_in_order() {
     // mode, stages, cold records, waits for replicas, and a crash.
     let mut coverage = CoverageCounts::new();
     for seed in first_seeds(64, 0..400) {
-        let order = if seed % 3 == 0 { PipelineOrder::Strict } else { PipelineOrder::Runs };
-        let mut case = PipelineCase::new(seed, order);
+        let mut case = PipelineCase::new(seed, PipelineOrder::Strict);
         let failed = case.run(&mut coverage);
         assert!(failed.is_empty(), "EAGLE_SEED={seed}: {failed:?}\n{}", describe(&case.recorder));
     }
@@ -246,19 +247,15 @@ fn pipelines_take_effect_in_order() {
 
 #[test]
 #[ignore = "slow"]
-fn weaker_settings_fail_the_checks_of_a_strict_order() {
-    // So the checks work, and a run is really executed in parallel.
-    for order in [PipelineOrder::Shard, PipelineOrder::Runs] {
-        let mut unfailed = vec!["clients", "stream"];
-        let fails_all = (0..400).any(|seed| {
-            let mut case = PipelineCase::new(seed, order);
-            case.recorder.order = PipelineOrder::Strict;
-            let failed = case.run(&mut CoverageCounts::new());
-            unfailed.retain(|check| !failed.contains(check));
-            unfailed.is_empty()
-        });
-        assert!(fails_all, "{order:?} passes {unfailed:?}");
-    }
+fn an_order_by_shard_fails_the_checks_of_a_strict_order() {
+    // So the checks work.
+    let mut unfailed = vec!["clients", "stream"];
+    let fails_all = (0..400).any(|seed| {
+        let failed = PipelineCase::new(seed, PipelineOrder::Shard).run(&mut CoverageCounts::new());
+        unfailed.retain(|check| !failed.contains(check));
+        unfailed.is_empty()
+    });
+    assert!(fails_all, "it passes {unfailed:?}");
     assert!(
         (0..100).any(|seed| !is_linearizable(
             &crash_between_shards(seed, PipelineOrder::Shard).history
@@ -279,7 +276,7 @@ fn write_to(keys: &[String], rng: &mut Rng) -> Vec<AtomicOp> {
         7 => vec![AtomicOp::DeclaredScript(vec![set], YIELDING_LOOPS)],
         8 => vec![AtomicOp::Script(vec![set])],
         _ => {
-            let keys = keys.chunks(1).cycle().take(RUN_MIN);
+            let keys = keys.chunks(1).cycle().take(RUN_LEN);
             keys.map(|key| AtomicOp::Single(command("SET", key))).collect()
         }
     }
@@ -299,7 +296,6 @@ fn crash_between_shards(seed: u64, pipeline_order: PipelineOrder) -> HistoryReco
     let (first, others): (Vec<_>, Vec<_>) =
         keys().into_iter().partition(|key| sim.cores[0].owns_key(key.as_bytes()));
     let mut recorder = HistoryRecorder::new(sim);
-    recorder.order = pipeline_order;
     let mut pipeline = write_to(&first, &mut rng);
     if rng.bool() {
         pipeline.push(AtomicOp::Single(command_on("MGET", others.clone(), &mut rng)));
@@ -322,7 +318,7 @@ fn crash_between_shards(seed: u64, pipeline_order: PipelineOrder) -> HistoryReco
 fn no_write_survives_a_crash_without_the_earlier_ones() {
     // The first write is on the client's own core in half of the seeds.
     for seed in first_seeds(24, 0..200) {
-        let recorder = crash_between_shards(seed, PipelineOrder::Runs);
+        let recorder = crash_between_shards(seed, PipelineOrder::Strict);
         assert!(is_linearizable(&recorder.history), "EAGLE_SEED={seed}\n{}", describe(&recorder));
     }
 }

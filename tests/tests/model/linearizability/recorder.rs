@@ -2,10 +2,7 @@
 
 use std::ops::Range;
 
-use eagle_node::{
-    config::{Config, PipelineOrder},
-    origin::ConnId,
-};
+use eagle_node::{config::Config, origin::ConnId};
 use eagle_resp::RespValue;
 use eagle_tests::{raw_client::encode, sim::SimNode};
 use fastrand::Rng;
@@ -14,14 +11,10 @@ use super::{AtomicOp, CLIENTS, EntrySet, HistoryEntry, TextCommand, read_all_com
 
 /// The maximum number of turns per history.
 const TURNS_MAX: u64 = 100_000;
-/// The minimum length of a run, as the manual states it.
-pub(super) const RUN_MIN: usize = 8;
 
 /// A node with clients that each send one pipeline at a time.
 pub(super) struct HistoryRecorder {
     pub(super) sim: SimNode,
-    /// The order that the history demands: `Runs`, or else a strict one.
-    pub(super) order: PipelineOrder,
     /// Replicas acknowledge the stream at this interval, in turns.
     pub(super) ack_interval: Option<u64>,
     pub(super) history: Vec<HistoryEntry>,
@@ -54,17 +47,10 @@ pub(super) fn take_replies(
     Some(replies)
 }
 
-fn is_same_write(first: &AtomicOp, second: &AtomicOp) -> bool {
-    matches!((first, second), (AtomicOp::Single(a), AtomicOp::Single(b)) if a[0] == b[0])
-        && !first.only_reads_keys()
-}
-
 impl HistoryRecorder {
     pub(super) fn new(sim: SimNode) -> Self {
         let (ack_interval, history, turn_offset, clients, in_flight) = Default::default();
-        let order = PipelineOrder::Strict;
-        let mut recorder =
-            Self { sim, order, ack_interval, history, turn_offset, clients, in_flight };
+        let mut recorder = Self { sim, ack_interval, history, turn_offset, clients, in_flight };
         recorder.connect();
         recorder
     }
@@ -102,20 +88,10 @@ impl HistoryRecorder {
     fn add_entries(&mut self, client: usize, pipeline: &[AtomicOp]) {
         let (first, sent) = (self.history.len(), self.now());
         assert!(first + pipeline.len() <= EntrySet::BITS as usize && self.is_idle(client));
-        for same in pipeline.chunk_by(is_same_write) {
-            let is_run = self.order == PipelineOrder::Runs && same.len() >= RUN_MIN;
-            let run_start = if is_run { self.history.len() } else { usize::MAX };
-            for operation in same.iter().cloned() {
-                // Within a run, only the writes to one key keep their order.
-                let precedes = |at: &usize| {
-                    *at < run_start
-                        || self.history[*at].operation.commands()[0][1]
-                            == operation.commands()[0][1]
-                };
-                let after = (first..self.history.len()).filter(precedes).map(|at| 1 << at).sum();
-                let (ended, reply) = (u64::MAX, None);
-                self.history.push(HistoryEntry { operation, after, sent, ended, reply });
-            }
+        for operation in pipeline.iter().cloned() {
+            let after = (first..self.history.len()).map(|at| 1 << at).sum();
+            let (ended, reply) = (u64::MAX, None);
+            self.history.push(HistoryEntry { operation, after, sent, ended, reply });
         }
         self.in_flight[client] = first..self.history.len();
     }

@@ -28,20 +28,6 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
         found_by: HISTORIES,
     },
     SourceMutation {
-        name: "two pipelined writes of one command are a run",
-        file: ORDER,
-        original: "same.len() >= RUN_MIN",
-        mutated: "same.len() >= 2",
-        found_by: HISTORIES,
-    },
-    SourceMutation {
-        name: "a strict pipeline has runs",
-        file: ORDER,
-        original: "core.config.pipeline_order == PipelineOrder::Runs",
-        mutated: "true",
-        found_by: HISTORIES,
-    },
-    SourceMutation {
         name: "a pipelined read does not wait for a write",
         file: ORDER,
         original: "session.order.accepts_read()",
