@@ -23,6 +23,7 @@ use crate::{
         request::{ReplyUse, RequestContext, RequestMeta},
     },
     origin::ClientId,
+    shared::searched_writes::SearchedData,
 };
 
 /// The result of a command that produced a reply.
@@ -70,7 +71,27 @@ fn shard_call<'a>(context: &RequestContext<'a>, out: &'a mut Vec<u8>) -> Call<'a
     }
 }
 
+/// Whether a command may be one of several changes that must be seen together.
+#[inline(always)]
+fn is_one_of_several_writes(RequestContext { meta, args, .. }: &RequestContext<'_>) -> bool {
+    meta.spec.writes()
+        && (meta.scope.is_locked() || meta.spec.route.is_multi_key() && args.len() > 2)
+}
+
 impl ShardEngine {
+    /// Tells running searches of such a write, if it has changed what they read.
+    #[inline]
+    fn count_searched_write(&self, context: &RequestContext<'_>, (documents, labels): (u64, u64)) {
+        let (now, shard) = (self.shard.searched_changes(), (self.id, self.cores));
+        if now.0 != documents {
+            self.shared.searched_writes.add(shard, SearchedData::Documents);
+        }
+        let RequestContext { meta, args, .. } = *context;
+        if now.1 != labels || self.shard.has_used_labelled_key(meta.spec, meta.db, args) {
+            self.shared.searched_writes.add(shard, SearchedData::Series);
+        }
+    }
+
     /// Executes an admitted command. `run` performs the call on the shard. The caller
     /// distributes its `changes`.
     #[inline]
@@ -95,7 +116,11 @@ impl ShardEngine {
             self.shard.set_must_finish(self.must_finish(client));
         }
         let first_change = self.begin_isolation_check();
+        let searched = is_one_of_several_writes(context).then(|| self.shard.searched_changes());
         let block_ms = run(&mut self.shard, &mut call, options);
+        if let Some(before) = searched {
+            self.count_searched_write(context, before);
+        }
         if let Some(first) = first_change {
             self.assert_is_isolated(client, context, call.reply.out.get(reply_start), first);
         }

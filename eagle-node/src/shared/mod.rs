@@ -20,6 +20,7 @@ pub(crate) mod logins;
 pub mod moves;
 pub mod published;
 pub mod replication;
+pub(crate) mod searched_writes;
 pub(crate) mod shutdown;
 pub mod snapshots;
 pub(crate) mod status;
@@ -150,6 +151,7 @@ pub struct SharedState {
     /// The shards that had no data on the disk when replayed commands last locked keys there.
     pub(crate) shards_in_memory: CachePadded<holds::AtomicCoreSet>,
     change_counts: OnceLock<Box<[ChangeCount]>>,
+    pub(crate) searched_writes: searched_writes::SearchedWrites,
     sliced_writes: OnceLock<Box<[Arc<SlicedWrites>]>>,
     /// The shards that cannot serve their blocked clients yet.
     pub(crate) delayed_shards: holds::waiters::DelayedShards,
@@ -352,6 +354,7 @@ impl SharedState {
             colocation: OnceLock::new(),
             shards_in_memory: CachePadded::default(),
             change_counts: OnceLock::new(),
+            searched_writes: searched_writes::SearchedWrites::default(),
             sliced_writes: OnceLock::new(),
             delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),

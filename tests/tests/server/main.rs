@@ -55,6 +55,7 @@ mod sandbox;
 mod scrub;
 mod search;
 mod search_import;
+mod search_isolation;
 mod search_limits;
 mod search_restart;
 mod shared_blocks;

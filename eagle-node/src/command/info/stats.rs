@@ -317,6 +317,9 @@ stat_table! {
     PIPELINE_REPEATED_READS = stat(|s| s.stats.pipeline_repeated_reads)
         .info("pipeline_repeated_reads").core_counter("eagle_pipeline_repeated_reads_total",
             "Pipelined reads that ran again, because the key of an earlier one had changed.");
+    LOCKED_SEARCHES = stat(|s| s.stats.locked_searches).info("locked_searches")
+        .core_counter("eagle_locked_searches_total",
+            "Searches that made writers wait, because transactions were changing their keys.");
     MOVED_CONNECTIONS = stat(|s| s.stats.moved_connections).info("moved_connections")
         .core_counter("eagle_moved_connections_total",
             "Connections that moved from this thread to another.");

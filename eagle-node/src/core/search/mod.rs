@@ -9,9 +9,9 @@
 //!   other nodes: a job ─▶ the cluster thread ─▶ #search there, as from a client ─▶ all its shards
 //! ```
 //!
-//! A search locks nothing, so writers never wait for it. Each shard starts once no transaction
-//! holds its keys. A long search runs in several rounds, and the cores serve other clients in
-//! between. In a cluster, it is repeated if keys move meanwhile ([`consistency`]).
+//! A search locks nothing, unless it meets a transaction ([`isolation`]). Each shard starts once no
+//! transaction holds its keys. A long search runs in several rounds, and the cores serve other
+//! clients in between. In a cluster, it is repeated if keys move meanwhile ([`consistency`]).
 //!
 //! A search in progress is a *fan-out*, a command that awaits other cores. `index` identifies that,
 //! not a search index, and `parts` are the responses to it. The *catalog* holds the index
@@ -19,6 +19,7 @@
 
 pub(super) mod consistency;
 pub(super) mod drop_index;
+pub(crate) mod isolation;
 mod memory;
 mod remote;
 #[cfg(test)]
@@ -41,6 +42,7 @@ use eagle_shard::{
 
 use self::{
     consistency::{ConsistencyCheck, SearchAttempts},
+    isolation::IsolationCheck,
     memory::{SearchAdmission, SearchReservation},
     remote::{CoreSelector, decode_shard_responses, encode_shard_responses, node_states},
 };
@@ -54,7 +56,10 @@ use crate::{
         jobs::{BackgroundJob, JobTask, NodeRequests},
         rpc::merge::{encode_error, reply_bulk},
         search::remote::NodeState,
-        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind},
+        transaction::{
+            fan_out::{FanOut, FanOutFailure, FanOutKind},
+            key_analysis::KeyScope,
+        },
     },
     engine::request::{
         PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SearchPart,
@@ -99,6 +104,8 @@ pub(crate) struct SearchFanOut {
     deferred: Option<SearchRound>,
     /// In a cluster, the check that this attempt is complete.
     check: Option<ConsistencyCheck>,
+    /// The check that it has met no transaction, if it could lock all its shards.
+    isolation: Option<IsolationCheck>,
     /// While it waits for its next attempt: the attempts so far, and the client's memory counter.
     retry: Option<(SearchAttempts, MemoryCounter)>,
 }
@@ -134,7 +141,9 @@ impl SearchFanOut {
         let attempts = attempts.unwrap_or(SearchAttempts::new(coordinator.own_timeout_ms(), now));
         let is_checked =
             (coordinator.reads_documents() || kind == SearchKind::NextRows) && !is_nested;
+        let may_lock = !is_nested && other_primaries.is_empty();
         let search = Self {
+            isolation: may_lock.then(|| IsolationCheck::start(core, kind, context)).flatten(),
             check: is_checked
                 .then(|| ConsistencyCheck::start(core, includes_own, attempts, now))
                 .flatten(),
@@ -168,13 +177,24 @@ impl SearchFanOut {
                 coordinator.abandon();
             }
         }
+        if let Some(isolation) = self.isolation.as_mut().filter(|_| has_read) {
+            isolation.check_round(core, self.targets.len());
+            if isolation.has_conflict {
+                coordinator.abandon_once_built();
+            }
+        }
         let responses = decode_shard_responses(&self.targets, parts);
         coordinator.set_duration(now.mono_us.saturating_sub(self.start_us));
         coordinator.handle_responses(&mut core.engine.shard, &responses, now.unix)
     }
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
-    fn end_attempt(self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
+    fn end_attempt(mut self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
+        if let Some(isolation) = self.isolation.take_if(|isolation| isolation.has_conflict) {
+            core.ongoing.search_conflict = Some(isolation.into_conflict(now));
+            core.repeat_fan_out(index);
+            return core.cancel_shard_searches(self, now);
+        }
         let FanOut { conn, meta, ref args, .. } = core.ongoing.fan_outs[index as usize];
         let session = core.sessions.get(conn);
         if let (Some(session), Some(coordinator)) = (session, &self.coordinator)
@@ -256,6 +276,10 @@ impl Core {
             Ok(started) => started,
             Err(reply) => return session.reply(|out| out.out.extend_from_slice(&reply)),
         };
+        if search.isolation.as_ref().is_some_and(|it| it.expects_conflict(self, context.now)) {
+            let (row, locks) = (table::row(context.meta.spec), (KeyScope::All, false));
+            return self.run_as_transaction(session, row, context.args, locks, context.now);
+        }
         let plan = FanOutKind::Search(search);
         // `true`: the session runs nothing else until the reply.
         let fan_out = self.begin_fan_out(session, &context, plan, 0, true);

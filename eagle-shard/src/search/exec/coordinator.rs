@@ -86,6 +86,8 @@ pub struct SearchCoordinator {
     has_sent_last_round: bool,
     /// Its results are not wanted.
     is_abandoned: bool,
+    /// The same, but it still waits for its index to be built.
+    is_outdated: bool,
     rounds: usize,
     /// How often the search was repeated to fill its page.
     repeats: usize,
@@ -154,6 +156,7 @@ impl SearchCoordinator {
             timed_out: false,
             has_sent_last_round: false,
             is_abandoned: false,
+            is_outdated: false,
             rounds: 0,
             repeats: 0,
             fetched: FetchedDocuments::default(),
@@ -310,6 +313,11 @@ impl SearchCoordinator {
     /// Gives the search up. It only ends the shards' tasks, and its reply is empty or an error.
     pub fn abandon(&mut self) {
         self.is_abandoned = true;
+    }
+
+    /// The same as soon as its index is built, so that a repeat need not wait for that.
+    pub fn abandon_once_built(&mut self) {
+        self.is_outdated = true;
     }
 
     /// The approximate memory of the results so far, in bytes.
@@ -485,6 +493,7 @@ impl SearchCoordinator {
         is_building: bool,
         now: UnixMs,
     ) -> SearchStep {
+        self.is_abandoned |= self.is_outdated && !is_building;
         if self.is_abandoned {
             let last = match &mut self.state {
                 CommandState::Search(search) => search.last_requests(&next),

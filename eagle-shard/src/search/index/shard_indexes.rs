@@ -70,6 +70,8 @@ pub(crate) struct DirtyKeys {
     is_flushed: bool,
     /// The database was swapped with another.
     is_swapped: bool,
+    /// Grows with each change of an indexed key.
+    count: u64,
 }
 
 impl DirtyKeys {
@@ -85,13 +87,11 @@ impl DirtyKeys {
                 self.is_flushed = true;
             }
             KeyEvent::SWAPPED => self.is_swapped = true,
-            _ => {
-                let is_new = self.keys.last().is_none_or(|last| **last != *key);
-                if is_new && self.prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-                    self.keys.push(key.into());
-                }
-            }
+            _ if self.keys.last().is_some_and(|last| **last == *key) => {}
+            _ if self.prefixes.iter().any(|it| key.starts_with(it)) => self.keys.push(key.into()),
+            _ => return,
         }
+        self.count += 1;
     }
 
     #[inline]
@@ -405,6 +405,13 @@ impl Shard {
     pub fn index_at_turn_end(&mut self) -> bool {
         self.index_dirty_keys();
         std::mem::take(&mut self.search.was_flushed)
+    }
+
+    /// Two counts: of the changes of indexed keys, and of the changes of labels.
+    #[inline]
+    #[must_use]
+    pub fn searched_changes(&self) -> (u64, u64) {
+        (self.changes.dirty_keys.count, self.relations.labels.changes)
     }
 
     /// Indexes all changed keys.

@@ -1,0 +1,84 @@
+//! Searches beside transactions, of which they must see all or nothing.
+
+use std::{sync::mpsc, thread};
+
+use eagle_tests::process::ServerProcess;
+
+use crate::group_network::{Connection, PATIENCE, info_field, show, words};
+
+fn connect(server: &ServerProcess) -> Connection {
+    Connection::open(server.address(), PATIENCE).expect("it listens")
+}
+
+/// Repeats a query while another client sends the pipelines of `write`. Returns its replies.
+fn query_beside(
+    server: &ServerProcess,
+    (query, count): (&str, usize),
+    write: impl Fn(usize) -> String + Sync,
+) -> Vec<String> {
+    let (running, ended) = mpsc::channel::<()>();
+    let (write, mut writer) = (&write, connect(server));
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            let is_running = |_: &usize| ended.try_recv() == Err(mpsc::TryRecvError::Empty);
+            for nth in (1..).take_while(is_running) {
+                let requests = Vec::from_iter(write(nth).split(';').map(words));
+                let reply = show(&writer.pipeline(&requests).expect("a reply"));
+                assert!(!reply.contains("ERR"), "{reply}");
+            }
+        });
+        let (_running, mut reader) = (running, connect(server));
+        Vec::from_iter((0..count).map(|_| reader.text(query)))
+    })
+}
+
+#[test]
+fn an_aggregation_sees_whole_transactions() {
+    // A long one takes several steps on a single shard too. Each is counted once.
+    const QUERY: &str = "FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n AS sum";
+    for (shards, accounts, count) in [("4", 16, 400), ("1", 20_000, 20), ("3", 20_000, 20)] {
+        let server = ServerProcess::eagledb(&["--shards", shards]);
+        let mut client = connect(&server);
+        assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");
+        client
+            .text(&format!("EVAL for\ti=1,{accounts}\tdo\tredis.call('HSET','a:'..i,'n',1)end 0"));
+        let replies = query_beside(&server, (QUERY, count), |nth| {
+            let (from, to) = (1 + nth % accounts, 1 + nth * 7919 % accounts);
+            match nth % 3 {
+                0 => format!("RENAME a:{from} a:moved;RENAME a:moved a:{from}"),
+                _ => format!("MULTI;HINCRBY a:{from} n -7;HINCRBY a:{to} n 7;EXEC"),
+            }
+        });
+        let wrong = replies.iter().find(|reply| !reply.ends_with(&format!("sum {accounts}")));
+        assert_eq!(wrong, None, "on {shards} shards");
+        let calls = format!("cmdstat_ft.aggregate:calls={count},");
+        assert!(client.text("INFO commandstats").to_lowercase().contains(&calls));
+    }
+}
+
+#[test]
+fn a_query_by_labels_sees_a_whole_write_to_several_series() {
+    let server = ServerProcess::eagledb(&["--shards", "4"]);
+    let (mut client, keys) = (connect(&server), ["a", "b", "c", "d", "e", "f"]);
+    for key in keys {
+        assert_eq!(client.text(&format!("TS.ADD {key} 0 0 LABELS kind test")), "0");
+    }
+    let replies = query_beside(&server, ("TS.MGET FILTER kind=test", 400), |nth| {
+        format!("TS.MADD {}", keys.map(|key| format!("{key} {nth} {nth}")).join(" "))
+    });
+    for reply in replies {
+        let numbers = Vec::from_iter(reply.split(' ').filter_map(|it| it.parse::<u64>().ok()));
+        assert!(numbers.len() == 12 && numbers.iter().all(|it| *it == numbers[0]), "{reply}");
+    }
+}
+
+#[test]
+fn a_search_beside_other_writes_locks_nothing() {
+    let server = ServerProcess::eagledb(&["--shards", "4"]);
+    let mut client = connect(&server);
+    assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");
+    query_beside(&server, ("FT.SEARCH i *", 200), |nth| {
+        format!("HSET a:{} n 1;DEL a:{};MULTI;INCR b;INCR c;EXEC", nth % 9, nth % 7)
+    });
+    assert_eq!(info_field(&client.text("INFO stats"), "locked_searches"), "0");
+}
