@@ -86,8 +86,12 @@ fn time_class_agrees_with_complexity() {
     ];
     let steps =
         [&CHECK_JSON, &SHARD_SEARCH, &SHARD_SCAN, &SHARD_RANDOMKEY, &sort::FETCH_SORT_VALUES];
-    let stream_steps =
-        [&stream::read::CHECK_XREADGROUP, &stream::wait::CHECK_READY, &stream::wait::LAST_ID];
+    let stream_steps = [
+        &stream::read::CHECK_XREADGROUP,
+        &stream::read::RESERVE_XREADGROUP,
+        &stream::wait::CHECK_READY,
+        &stream::wait::LAST_ID,
+    ];
     for row in all_specs().into_iter().chain(internal).chain(steps).chain(stream_steps) {
         let expected = match row.complexity.strip_prefix("O(1)") {
             Some("") => TimeClass::Constant,

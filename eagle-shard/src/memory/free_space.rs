@@ -176,6 +176,24 @@ impl Shard {
             || write.class == SpaceClass::Removes && self.reserve_or_grow(sizes, 0)
     }
 
+    /// Makes sure that a command which has locked its keys can append this many bytes of short
+    /// records in a later step. The pool grows if it must.
+    ///
+    /// # Errors
+    /// They would take space from the margin.
+    pub(crate) fn prepare_space_for_step(&mut self, bytes: usize) -> Result<(), Error> {
+        if self.config.is_memory_only || self.log.fits_open_extent(bytes) {
+            return Ok(());
+        }
+        let write = WriteSize { bytes, ..WriteSize::short(SpaceClass::MayGrow) };
+        self.log.verify_assumed_space(self.extents_for(write));
+        self.update_free_space();
+        let needed = self.extents_for(write) + self.extents_kept(write.class);
+        let missing = needed.saturating_sub(self.log.extents_left());
+        let fits = missing == 0 || self.log.grow_now(missing) && self.leaves_margin(write);
+        if fits { Ok(()) } else { Err(self.out_of_space_error()) }
+    }
+
     #[inline]
     fn is_ample(&self, bytes: usize) -> bool {
         !self.space.is_low && self.log.fits_open_extent(bytes + self.space.promised_bytes + 1)

@@ -87,14 +87,14 @@ fn a_script_that_outgrows_the_disk_is_dropped_by_a_restart() {
     for line in ["SET count 0", "ACL SETUSER app on >app ~* +@all", "CONFIG SET requirepass set"] {
         assert_eq!(client.text(line), "OK");
     }
-    for key in ["first", "second"] {
-        assert_eq!(client.request(&["EVAL", SCRIPT, "1", key]), None);
+    for name in ["first", "second"] {
+        assert_eq!(client.request(&["EVAL", &format!("{SCRIPT} -- {name}"), "1", name]), None);
         wait_until("a write", || {
             let Some(next) = Connection::open(server.address(), PATIENCE) else { return false };
             client = next;
             client.text("AUTH app app") == "OK" && client.text("SET small 1") == "OK"
         });
-        let retry = client.request(&["EVAL", SCRIPT, "1", "first", "another token"]);
+        let retry = client.request(&["EVAL", &format!("{SCRIPT} -- first"), "1", "other", "token"]);
         assert!(show(&retry.expect("no restart")).starts_with("OOM"));
         assert_eq!(["GET count", "DBSIZE"].map(|line| client.text(line)), ["0", "2"]);
         assert_eq!(client.text("CONFIG GET requirepass"), "requirepass set");
@@ -116,7 +116,7 @@ fn the_retry_of_a_dropped_transaction_is_refused_on_each_path() {
     let limit = Rlimit { current: Some(20 << 20), maximum: Some(20 << 20) };
     prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
     for (count, large) in [("{a}n", "a"), ("{b}n", "b"), ("{a}n", "b"), ("{b}n", "a")] {
-        let script = format!("{SCRIPT} 2 {count} {large}");
+        let script = format!("{SCRIPT}--{count}{large} 2 {count} {large}");
         let bits = format!(
             "MULTI;INCR {count};SETRANGE {large} 30000000 v;BITOP NOT {large} {large};EXEC"
         );
@@ -140,6 +140,35 @@ fn the_retry_of_a_dropped_transaction_is_refused_on_each_path() {
             );
             assert_eq!(connect(&server).text("DBSIZE"), "2");
         }
+    }
+}
+
+#[test]
+fn a_read_of_several_streams_that_does_not_fit_takes_no_entry() {
+    // It restarts no server. Without the limit, the pool grows for it.
+    const READ: &str = "XREADGROUP GROUP g c STREAMS a b c d > > > >";
+    for policy in ["noeviction", "allkeys-lru"] {
+        let server = ServerProcess::eagledb(&["--shards", "4", "--maxmemory-policy", policy]);
+        let mut client = connect(&server);
+        for (key, count) in [("a", 1), ("b", 1), ("c", 1), ("d", 200_000)] {
+            assert_eq!(client.text(&format!("XGROUP CREATE {key} g 0 MKSTREAM")), "OK");
+            let script = format!("for\ti=1,{count}\tdo\tredis.call('XADD',KEYS[1],i,'n',i)end");
+            client.text(&format!("EVAL {script} 1 {key}"));
+        }
+        let size = |name: String| fs::metadata(server.dir().join(name)).expect("a pool").len();
+        let largest = (0..4).map(|shard| size(format!("shard-0{shard}.pool"))).max();
+        let set_limit = |current| {
+            let limit = Rlimit { current, maximum: None };
+            prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours")
+        };
+        set_limit(largest);
+        assert!(client.text(READ).starts_with("OOM"), "{policy}");
+        assert!(client.text("XPENDING a g").starts_with('0'), "{policy}");
+        set_limit(None);
+        wait_until("the read fits", || {
+            client.send(&["CLIENT REPLY SKIP", READ].map(words));
+            client.text("XPENDING a g").starts_with('1')
+        });
     }
 }
 

@@ -33,16 +33,13 @@ pub(super) fn error(home: &Core, signature: impl FnOnce() -> Option<u32>) -> Opt
     (oversized.refuses_any() && oversized.refuses(signature()?)).then_some(REFUSED)
 }
 
-/// The signature of a running script: its name and its keys. `None` within `EXEC`, which is refused
-/// as a whole.
+/// The signature of a running script: its name, so that it causes only one restart, whatever its
+/// keys. `None` within `EXEC`, which is refused as a whole.
 #[cold]
 pub(super) fn of_script(session: &Session) -> Option<u32> {
     let kind = session.transaction.as_ref().map(|it| it.contents.kind);
     let script = session.script.as_ref().filter(|_| kind != Some(TransactionKind::Exec))?;
-    let (mut hasher, args) = (Hasher::new(), script.command.as_args());
-    hasher.update(script.job.name().as_bytes());
-    script.row.spec.key_indices(args).for_each(|at| hasher.update(&args[at]));
-    Some(hasher.finalize())
+    Some(crc32fast::hash(script.job.name().as_bytes()))
 }
 
 /// The signature of an `EXEC` with these encoded requests: their names and first arguments.

@@ -79,7 +79,8 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
 
 /// Validates an `XREADGROUP` without running it. If the streams are on several shards, all are
 /// checked before any changes.
-pub static CHECK_XREADGROUP: CommandSpec = CommandSpec {
+pub static CHECK_XREADGROUP: CommandSpec = CHECK_SPEC;
+const CHECK_SPEC: CommandSpec = CommandSpec {
     name: "#xreadgroup",
     syntax: "GROUP {group-block: group consumer} [COUNT count] [BLOCK milliseconds] [NOACK] \
              STREAMS {streams: key... id...}",
@@ -91,6 +92,13 @@ pub static CHECK_XREADGROUP: CommandSpec = CommandSpec {
     run: CommandRunner::Shard(check),
     ..STREAM_DEFAULTS
 };
+
+/// Fails unless the changes of an `XREADGROUP` to the streams of one shard fit into its pool.
+pub static RESERVE_XREADGROUP: CommandSpec =
+    CommandSpec { name: "#xreadgroup-space", run: CommandRunner::Shard(reserve), ..CHECK_SPEC };
+
+/// The admission of any write leaves room for this many pending entries.
+const ADMITTED_ENTRIES: usize = 256;
 
 const BAD_TIMEOUT: Error = Error::Message("ERR timeout is not an integer or out of range");
 const NEGATIVE_TIMEOUT: Error = Error::Message("ERR timeout is negative");
@@ -366,6 +374,32 @@ fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if XreadRequest::parse(call.args, true)?.streams(shard, call)?.is_some() {
         call.reply.ok();
     }
+    Ok(())
+}
+
+/// Whether an `XREADGROUP` may deliver so many entries that it needs [`RESERVE_XREADGROUP`].
+#[must_use]
+pub fn may_be_large(args: Args<'_>) -> bool {
+    XreadRequest::parse(args, true)
+        .is_ok_and(|it| it.count_max().saturating_mul(it.keys.len()) > ADMITTED_ENTRIES)
+}
+
+fn reserve(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let request = XreadRequest::parse(call.args, true)?;
+    let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
+    let (mut bytes, mut unused) = (0, Vec::new());
+    for (key, after) in streams {
+        let Some(mut stream) = super::open_stream(shard, call, key)? else { continue };
+        unused.clear();
+        let reply = Reply::new(&mut unused, call.reply.protocol);
+        let (mut trial, mut budget) = (Call { reply, ..*call }, request.budget);
+        deliver(&mut stream, &mut trial, &request, (key.bytes, after), &mut budget);
+        let changes = stream.into_changes();
+        bytes +=
+            shard.stream_change_bytes_max(key, shard.find_after_reserve(call.db, key), &changes);
+    }
+    shard.prepare_space_for_step(bytes)?;
+    call.reply.ok();
     Ok(())
 }
 

@@ -494,6 +494,7 @@ fn commands_between_shards_do_not_stall() {
         (&stream::wait::LAST_ID, "#xlast x"),
         (&stream::wait::CHECK_READY, "#xnews GROUP g c CLAIM 5 STREAMS x >"),
         (&stream::read::CHECK_XREADGROUP, "#xreadgroup GROUP g c STREAMS x >"),
+        (&stream::read::RESERVE_XREADGROUP, "#xreadgroup-space GROUP g c STREAMS x >"),
     ] {
         let reply = pair.run_spec(spec, &line.split(' ').map(str::as_bytes).collect());
         assert!(!matches!(reply, RespValue::Error(_)), "{line}: {reply:?}");
