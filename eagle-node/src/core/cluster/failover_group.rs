@@ -15,7 +15,7 @@
 //! Some clients do so only when they have to reconnect, whatever errors they get. So a node also
 //! closes a connection that it cannot serve, and one that may have been meant for the primary.
 
-use eagle_shard::spec::{ChannelArgs, CommandGroup, CommandRunner};
+use eagle_shard::spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner};
 
 use super::redirect::SlotView;
 use crate::{
@@ -285,7 +285,10 @@ fn check_without_lease(
             session.close_after_replies();
             return Some(DispatchFlow::Wait);
         }
-        if writes || matches!(handler, Some(NodeHandler::Script { is_read_only: false, .. })) {
+        // `PFCOUNT` writes only on a primary.
+        if writes && !spec.flags.contains(CommandFlags::READONLY)
+            || matches!(handler, Some(NodeHandler::Script { is_read_only: false, .. }))
+        {
             // It gets its reply first, which is usually `READONLY`.
             session.close_after_error();
         }

@@ -203,3 +203,17 @@ fn an_empty_node_replaces_a_primary_that_has_lost_its_disk() {
         (!group.status(lost).contains(&id)).then_some(())
     });
 }
+
+#[test]
+fn a_former_primary_keeps_the_connection_of_a_reader() {
+    // It closes that of a writer, which should look for the new primary.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    let primary = group.wait_for_replicas(2);
+    group.wait_for_reply(primary, "FAILOVER", "OK");
+    group.wait_for_reply(primary, "ROLE", "slave");
+    group.wait_for("a connection outlasts PFCOUNT", || {
+        let mut client = group.connect(primary);
+        client.call("PFCOUNT key")?;
+        client.call("PING")
+    });
+}
