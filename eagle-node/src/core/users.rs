@@ -216,19 +216,31 @@ fn check_before_catch_up(
 
 /// How sure this node is of a session's user, for a command that was sent at this monotonic time.
 fn certainty(core: &Core, session: &Session, sent_us: u64, now: TurnTime) -> UserCertainty {
-    // A node that may serve keys begins a transaction only with its lease. The transaction keeps
-    // that level, because a refusal would leave it half done.
-    let view = core.slot_view.as_ref().and_then(|slots| slots.view());
-    let began_with_lease =
-        holds_locks(core, session) && view.is_some_and(|it| it.topology.may_serve_keys(it.me));
-    if session.user.is_provisional {
+    let (access, is_in_transaction) = (&session.access, holds_locks(core, session));
+    // A transaction keeps the level of its start, because a refusal would leave it half done. A
+    // later lease shows nothing, since it also keeps its old permissions.
+    let has_lease = match is_in_transaction {
+        true => access.began_with_current_user,
+        false => core.has_user_lease(now),
+    };
+    if session.user.is_provisional || !has_lease && access.user_state != UserState::Current {
         UserCertainty::Provisional
     } else if !core.may_have_revoked(session, sent_us) {
         UserCertainty::Confirmed
-    } else if began_with_lease || core.has_user_lease(now) {
+    } else if has_lease {
         UserCertainty::Leased
     } else {
         UserCertainty::CaughtUp
+    }
+}
+
+/// Records the node's state before an `EXEC` or a script of a cluster or a failover group.
+#[inline(never)]
+pub(super) fn record_transaction_start(core: &Core, session: &mut Session, now: TurnTime) {
+    if !holds_locks(core, session) {
+        session.access.began_with_current_user =
+            core.has_user_lease(now) || !core.may_have_revoked(session, now.mono_us);
+        session.access.began_when_down = core.serves_only_reads() && !session.is_internal();
     }
 }
 
@@ -236,7 +248,7 @@ fn holds_locks(core: &Core, session: &Session) -> bool {
     session.keys_are_locked() || core.hold.in_transaction()
 }
 
-/// Checks a node command that needs more than [`check_provisional`] ensures. Returns `Some` if it
+/// Checks a node command that needs more than [`check_provisional`] has ensured. Returns `Some` if it
 /// is refused, or waits. Then it starts again with all checks.
 pub(super) fn check_confirmed(
     core: &mut Core,
@@ -244,7 +256,11 @@ pub(super) fn check_confirmed(
     (row, args): (&CommandRow, Args<'_>),
     now: TurnTime,
 ) -> Option<DispatchFlow> {
-    if UserCertainty::required_by(row) <= UserCertainty::CaughtUp || session.is_of_node() {
+    let usual = match session.access.user_state {
+        UserState::Current => UserCertainty::CaughtUp,
+        UserState::Outdated | UserState::Closing => UserCertainty::Provisional,
+    };
+    if UserCertainty::required_by(row) <= usual || session.is_of_node() {
         return None;
     }
     // On a slow link, each confirmation has expired when it arrives.
@@ -257,10 +273,12 @@ pub(super) fn check_confirmed(
     };
     let level = certainty(core, session, if is_overdue { now.mono_us } else { sent_us }, now);
     if level >= required {
+        // The command may start again as a transaction.
+        session.access.began_with_current_user |= !holds_locks && level >= UserCertainty::Leased;
         return None;
     }
     let state = core.shared.cluster.view().map(|view| RepairState {
-        is_starting: level == UserCertainty::Provisional,
+        is_starting: session.user.is_provisional,
         is_alone: view.topology.nodes().count() == 1,
         is_sole_voter: view.raft.voters.iter().eq([&view.me]),
     });

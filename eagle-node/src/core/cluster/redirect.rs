@@ -544,7 +544,10 @@ impl Core {
             };
         let redirect = match lacks_lease && keys.is_empty() {
             true => SlotRedirect::ClusterDown,
-            false => self.redirect_for_keys(spec, &keys, session.slot_check)?,
+            false => self.redirect_for_keys(spec, &keys, session.slot_check).or_else(|| {
+                (is_exec && writes && session.access.began_when_down)
+                    .then_some(SlotRedirect::ReadOnly)
+            })?,
         };
         if self.is_redirect_premature(&redirect, &keys) {
             return None;
@@ -583,6 +586,13 @@ impl Core {
             && settings.shares_users()
             && slots.refreshed_us > slots.lease_until_us
             && view.topology.may_serve_keys(view.me)
+    }
+
+    /// Whether this primary is down, and `cluster-allow-reads-when-down` lets it serve reads.
+    pub(crate) fn serves_only_reads(&self) -> bool {
+        self.config.cluster.reads_when_down
+            && self.config.replica.is_primary()
+            && self.slot_view.as_ref().is_some_and(|slots| !slots.is_serving)
     }
 
     /// Whether a change of the shared users would still wait for this node.

@@ -235,6 +235,8 @@ impl Session {
                 user_id: AclUser::NO_ID,
                 feed_started_us: 0,
                 awaits_users_since_us: None,
+                began_with_current_user: false,
+                began_when_down: false,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,

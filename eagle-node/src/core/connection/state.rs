@@ -63,6 +63,10 @@ pub(crate) struct AccessState {
     pub(crate) feed_started_us: u64,
     /// Since when its next command waits for confirmed users, in monotonic microseconds.
     pub(crate) awaits_users_since_us: Option<u64>,
+    /// No revocation of its login can have replied before its present transaction began.
+    pub(crate) began_with_current_user: bool,
+    /// Its node served only reads then (`cluster-allow-reads-when-down`).
+    pub(crate) began_when_down: bool,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

@@ -6,7 +6,7 @@
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
     error::Error,
-    spec::{CommandFlags, CommandSpec, IndexAccess},
+    spec::{CommandFlags, CommandGroup, CommandSpec, IndexAccess},
 };
 
 use crate::{
@@ -49,6 +49,11 @@ impl Core {
             if let Some(flow) = users::check_provisional(self, session, row) {
                 return Some(flow);
             }
+        }
+        if self.slot_view.is_some()
+            && matches!(row.spec.group, CommandGroup::Transactions | CommandGroup::Scripting)
+        {
+            users::record_transaction_start(self, session, now);
         }
         if self.config.cluster.is_failover_group()
             && !session.is_internal()

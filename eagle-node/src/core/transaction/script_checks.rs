@@ -21,6 +21,9 @@ use crate::{
     table,
 };
 
+pub(super) const WRITE_WHEN_DOWN: &str =
+    "ERR Script attempted to execute a write command while the cluster is down and readonly";
+
 /// The command flags that correspond to a script's declared flags.
 fn command_flags(declared: ScriptFlags) -> CommandFlags {
     let mut flags = CommandFlags::empty();
@@ -67,6 +70,9 @@ impl Core {
         let script = session.script.as_ref()?;
         if spec.writes() && script.lacks_replicas && !script.is_read_only {
             return Some(NO_REPLICAS);
+        }
+        if spec.writes() && session.access.began_when_down {
+            return Some(WRITE_WHEN_DOWN);
         }
         let is_stale = self.engine.refuses_stale_data()
             && !spec.flags.contains(CommandFlags::STALE)

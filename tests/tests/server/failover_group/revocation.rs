@@ -3,7 +3,7 @@
 use eagle_node::table;
 use eagle_shard::spec::CommandFlags;
 
-use super::fixture::{Connection, LONG_TIMEOUT, TestGroup, show, words};
+use super::fixture::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT, TestGroup, show, words};
 
 /// The administrative commands that a node runs without confirmed users.
 const EXEMPT: &str = "acl|dryrun acl|getuser acl|list acl|log acl|users bgsave client|kill \
@@ -101,6 +101,21 @@ fn a_primary_with_its_lease_publishes_without_confirmed_users() {
     for mut client in clients {
         assert!(!show(&client.reply().expect("a reply")).contains("MASTERDOWN"));
     }
+}
+
+#[test]
+fn a_primary_that_serves_only_reads_lets_no_script_write() {
+    // Its lease has ended, so a revocation no longer waits for it.
+    let reads = ["--cluster-allow-reads-when-down", "yes"];
+    let group = TestGroup::formed(&[&SHORT_TIMEOUT[..], &reads].concat());
+    let (primary, _) = group.on_primary("SET key value");
+    [1, 2].into_iter().for_each(|distance| group.signal((primary + distance) % 3, "STOP"));
+    group.wait_for_reply(primary, "PUBLISH news text", "READONLY");
+    for call in ["'SET',KEYS[1],1", "'FLUSHALL'"] {
+        let reply = group.call(primary, &format!("EVAL return(redis.call({call})) 1 key"));
+        assert!(reply.contains("down and readonly"), "{call}: {reply}");
+    }
+    assert_eq!(group.call(primary, "EVAL return(redis.call('GET',KEYS[1])) 1 key"), "value");
 }
 
 #[test]

@@ -28,6 +28,7 @@ use crate::{
             key_analysis::{self, AllowedKeys},
             oversized,
             script::ScriptRun,
+            script_checks::WRITE_WHEN_DOWN,
         },
     },
     origin::TurnTime,
@@ -215,12 +216,7 @@ impl Core {
                         "ERR Script attempted to execute a command while the cluster is down",
                     );
                 }
-                Some(SlotRedirect::ReadOnly) => {
-                    return Some(
-                        "ERR Script attempted to execute a write command while the cluster is down \
-                         and readonly",
-                    );
-                }
+                Some(SlotRedirect::ReadOnly) => return Some(WRITE_WHEN_DOWN),
                 Some(SlotRedirect::CrossSlot) => return Some(CROSS_SLOT),
                 _ => return Some(NON_LOCAL_KEY),
             }
