@@ -4,7 +4,7 @@
 //! faults.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     env, fs,
     os::unix::{fs::symlink, process::ExitStatusExt as _},
     path::{Path, PathBuf},
@@ -23,6 +23,7 @@ use eagle_tests::{
     http,
     machine::TestMachine,
     process::{eagledb_path, previous_release_path},
+    wait::TIMEOUT,
 };
 use fastrand::Rng;
 
@@ -31,6 +32,7 @@ use crate::{
     cell::TAGS,
     connection::{NodeConnection, PASSWORD, loopback, wait_for},
     directives,
+    events::folders,
     links::NodeLinks,
     node::{NodeProcess, PORTS_PER_NODE},
     operation::now,
@@ -71,6 +73,10 @@ pub(crate) struct NodeHost {
     pub follows: Option<usize>,
     /// Whether its next start is one of the previous release.
     pub is_old: bool,
+    /// The number of shards of its last start.
+    shards: u8,
+    /// What `CONFIG SET` has set since it got its configuration. `None` is not judged.
+    pub settings: BTreeMap<String, Option<String>>,
 }
 
 pub(crate) struct WorldServers<'a> {
@@ -101,6 +107,8 @@ pub(crate) struct WorldServers<'a> {
     /// The times before and after a snapshot that is yet to be audited.
     pub snapshot: Option<(u64, u64)>,
     pub has_short_timeout: bool,
+    /// A node has lost its disk in this round. The others must not give up their sync by resharding.
+    pub keeps_shards: bool,
     /// Whether the index of the documents has been created.
     pub has_index: bool,
     /// The logins with a password that was revoked before.
@@ -137,6 +145,8 @@ impl<'a> WorldServers<'a> {
                 marks: MarkFile::create(&node.file("marks")).expect("a writable folder").into(),
                 calls: CallPlan::new(None),
                 is_old: recipe.has("previous-release"),
+                shards: 0,
+                settings: BTreeMap::new(),
                 follows: (recipe.shape() == REPLICAS && nth > 0).then(|| rng.usize(..nth)),
                 node,
             }
@@ -178,6 +188,7 @@ impl<'a> WorldServers<'a> {
             lock_holders: Vec::new(),
             snapshot: None,
             has_short_timeout: false,
+            keeps_shards: false,
             has_index: false,
             revoked: Vec::new(),
             copies_folder: false,
@@ -215,7 +226,12 @@ impl<'a> WorldServers<'a> {
 
     /// Sends a command to a node, and records its reply.
     pub(crate) fn ask(&mut self, index: usize, line: &str) -> Option<RespValue> {
-        let reply = self.connect(index, 2).and_then(|mut it| it.call(line));
+        let connection = self.connect(index, 2);
+        // It would take effect after its undoing, if it were given up while it waits for a leader.
+        if ["CLIENT", "CONFIG", "DEBUG STORAGE"].iter().any(|it| line.starts_with(it)) {
+            connection.iter().for_each(|it| it.set_timeout(TIMEOUT));
+        }
+        let reply = connection.and_then(|mut it| it.call(line));
         let shown = reply.as_ref().map_or("no reply".into(), replies::show);
         self.trace(format!("n{index}: {line:.200} => {shown:.200}"));
         reply
@@ -268,7 +284,7 @@ impl<'a> WorldServers<'a> {
         let (recipe, node) = (self.recipe, &self.hosts[index].node);
         let mut rng =
             if recipe.has("changing-shards") { self.rng.fork() } else { recipe.rng(&node.name) };
-        let shards = if recipe.has("shards") { [1, 2, 3, 4, 4, 5][rng.usize(..6)] } else { 1 };
+        let shards = self.hosts[index].shards;
         let seeds = self.hosts.iter().map(|host| format!(" 127.0.0.1:{}", host.node.port));
         let timeout = if self.has_short_timeout { NODE_TIMEOUT_MS } else { 3_600_000 };
         let membership =
@@ -359,12 +375,18 @@ impl<'a> WorldServers<'a> {
 
     /// Starts a node with a new configuration.
     pub(crate) fn start(&mut self, index: usize) {
+        let (recipe, shards) = (self.recipe, &mut self.hosts[index].shards);
+        if *shards == 0 || recipe.has("changing-shards") && !self.keeps_shards {
+            *shards =
+                if recipe.has("shards") { [1, 2, 3, 4, 4, 5][self.rng.usize(..6)] } else { 1 };
+        }
         let mut drawn = self.draw_directives(index);
         if self.recipe.has("replica-defaults") && self.hosts[index].follows.is_some() {
             drawn.extend(directives::draw_for_replica(&self.vocabulary.directives, &mut self.rng));
         }
         let lines = [self.shared_config.clone(), drawn, self.required_config(index)].concat();
         self.node(index).write_config(&lines);
+        self.hosts[index].settings.retain(|_, value| value.is_none());
         self.trace(format!("n{index}: configured with {}", lines.join("; ").replace('\n', "; ")));
         self.start_as_configured(index);
     }
@@ -422,6 +444,10 @@ impl<'a> WorldServers<'a> {
                 || NodeConnection::open(self.node(index).port, 2)
                     .is_some_and(|_| signalled.elapsed() > Duration::from_secs(3))
             {
+                // As Redis does, a server with save points stays up if it cannot save.
+                if self.round.permits.contains(&PermittedFailure::DiskError) {
+                    self.ask(index, "SHUTDOWN FORCE");
+                }
                 self.node(index).signal("TERM");
                 signalled = Instant::now();
             }
@@ -509,6 +535,9 @@ impl<'a> WorldServers<'a> {
         fs::create_dir(self.top.join("objects")).expect("a writable folder");
         self.link_store("objects");
         self.advance_clocks(0);
+        if self.recipe.has("redis-files") {
+            folders::add_redis_file(self);
+        }
         self.all().for_each(|index| self.start(index));
         if self.recipe.is_cluster() {
             let known = format!("cluster_known_nodes:{}", self.hosts.len());
@@ -586,6 +615,7 @@ impl<'a> WorldServers<'a> {
             if is_late { Err(failure) } else { Ok(Err(failure)) }
         })?;
         self.trace("all are ready");
+        self.keeps_shards = false;
         // They must not outlast the round, since they delay its audits.
         self.lock_holders.drain(..).for_each(|mut holder| drop(holder.read()));
         self.wait_until("a revoked login stays", |it| {

@@ -69,6 +69,7 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
     ("message-order", UNSHARDED, 50),
     ("idempotent-adds", ALL, 50),
     ("compaction-rules", ALL, 50),
+    ("temporary-indexes", UNSHARDED, 50),
     // Themes that are added to others, or that need a shape.
     ("functions", UNSHARDED, 20),
     ("subscribers", UNSHARDED, 30),
@@ -102,6 +103,7 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
     ("restore-if-empty", SINGLE | GROUP | CLUSTER, 8),
     ("bad-byte", SINGLE | REPLICAS, 60),
     ("missing-volume", ALL, 50),
+    ("redis-files", SINGLE | REPLICAS, 25),
     ("pmem", ALL, 15),
     ("sync-always", ALL, 10),
     ("busy-scripts", ALL, 15),
@@ -116,8 +118,7 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
 /// Faults of the server that are not fixed yet, by the ingredients that show them. A world that has
 /// all of a row loses the last one, unless `EAGLE_SWARM_KNOWN` is set. A release has no row here.
 const KNOWN_FAULTS: &[(&str, &str)] = &[
-    ("shards default-pipeline-order", "a run of equal writes takes effect in any order"),
-    ("shards concurrent-queries", "a query sees a part of a transaction"),
+    ("shards concurrent-queries", "a query sees a write, but not an earlier one to another shard"),
     ("shards unsynced-power-loss", "each shard loses its own last writes"),
     (
         "shards definitions-in-transactions",
@@ -137,6 +138,7 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("cluster idempotent-adds", "a migration forgets producers"),
     ("replicated-cluster idempotent-adds", "the same"),
     ("forced-failover", "a read that is waiting can see a write that the failover drops"),
+    ("handover primary-port", "a client that reads late loses replies"),
     ("trust-in-ready", "a new node is ready before it votes"),
 ];
 
@@ -164,6 +166,7 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("tls primary-port", "its clients would need TLS"),
     ("undeclared-keys script-undeclared-keys", "it refuses them"),
     ("undeclared-keys script-keys-share-tag", "it refuses some, depending on their shards"),
+    ("previous-release default-pipeline-order", "0.4.0 reorders a run of equal writes"),
     ("previous-release placed-snapshot", "0.4.0 ignores the file"),
     ("previous-release missing-volume", "it starts empty"),
     ("previous-release other-dir", "it loses track of dump.rdb"),

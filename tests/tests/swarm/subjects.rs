@@ -36,7 +36,8 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         SINGLE | GROUP,
         "lists long-blocking lock-holder shards",
         "sorted-sets streams departures exec scripts slow-marks client-pause client-kill cold \
-         deleted-user lost-rights long-pipelines admin-transactions flushes failover subscribers",
+         deleted-user lost-rights long-pipelines admin-transactions flushes failover subscribers \
+         handover",
     ),
     subject(
         "expiration",
@@ -73,7 +74,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         ALL,
         "large-values exec scripts",
         "full-disk pool-limit memory-limit eviction disk-error lock-holder opaque-scripts watch \
-         strings json streams tiering restart background-save compaction replica-kill",
+         strings json streams tiering restart background-save compaction replica-kill config-set",
     ),
     subject(
         "demotion",
@@ -81,7 +82,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         "failover",
         "lock-holder cut-link lasting-cut pause node-loss disk-loss standalone-run restore-folder \
          host-power-loss slow-disk slow-marks scripts lists long-blocking primary-port config-set \
-         exec",
+         exec handover",
     ),
     subject(
         "search",
@@ -95,7 +96,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         UNSHARDED,
         "exec scripts shards",
         "power-loss host-power-loss kill kill-at-mark kill-at-call slow-disk disk-error ballast \
-         durable-clients pmem flushes compaction checkpoint-bytes stalled-reader snapshot",
+         durable-clients pmem flushes compaction checkpoint-bytes stalled-reader snapshot config-set",
     ),
     subject(
         "syncs",

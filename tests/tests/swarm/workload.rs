@@ -380,6 +380,7 @@ impl<'a> ClientWorkload<'a> {
             PermittedFailure::StaleRead,
         ];
         let ends_prefix = client.was_served && !refusals.into_iter().any(may);
+        let answers_all = may(PermittedFailure::Handover) && !has_left;
         if client.id.is_none() {
             self.avoid(client.node);
         }
@@ -388,6 +389,10 @@ impl<'a> ClientWorkload<'a> {
         for record in client.into_unanswered() {
             statistics::count("unanswered operations");
             let is_proposal = self.is_proposal(&record.operation);
+            // A read of a consumer group has an effect before it blocks.
+            if answers_all && !is_proposal && !record.operation.commands[0].has_word("GROUP") {
+                continue;
+            }
             let ended = if is_late || is_proposal { u64::MAX } else { now() };
             let connection = record.connection.filter(|_| !is_proposal);
             // `WATCH` may have aborted it.

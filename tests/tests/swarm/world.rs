@@ -19,7 +19,7 @@ use crate::{
         history::{ChannelMessages, OperationRecord, RoundHistory},
         model::ModelServer,
         replies::PermittedFailure,
-        search,
+        search, settings,
         subscribers::{ChannelSubscriber, TrackingClient},
     },
     recipe::{REPLICAS, SINGLE, WorldRecipe, all_events},
@@ -172,6 +172,13 @@ impl RunningWorld<'_> {
         let (number, wall_ms) = (self.rounds.len(), self.deployment.wall_ms);
         let mut permits = self.permits.clone();
         permits.extend(events.iter().flat_map(|event| event.permits));
+        if permits.contains(&PermittedFailure::Handover) {
+            // The former primary closes connections after scripts, for a node timeout.
+            self.permits.insert(PermittedFailure::Disconnect);
+            if !permits.insert(PermittedFailure::Outage) {
+                permits.remove(&PermittedFailure::Handover);
+            }
+        }
         if permits.contains(&PermittedFailure::DiskError) {
             // The server may find the damage, or restart itself, at any later time.
             self.permits.extend([
@@ -338,6 +345,7 @@ impl RunningWorld<'_> {
         let audits = RoundAudits { wall_ms, records, final_records };
         copies::check_replicas(&mut self.deployment, &audits)?;
         copies::check_keyspaces(&mut self.deployment)?;
+        settings::check(&self.deployment)?;
         copies::check_folder(&mut self.deployment, &mut self.spare, &audits)?;
         let of_snapshot = copies::audit_snapshot(&mut self.deployment, &mut self.spare, &audits)?;
         self.workload.records.extend(of_snapshot);

@@ -413,6 +413,7 @@ fn lose_disk(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_burst();
     it.kill(victim)?;
     it.node(victim).wipe();
+    it.keeps_shards = true;
     it.sleep(&[0, 0, 2 * NODE_TIMEOUT_MS]);
     it.start(victim);
     Ok(())
@@ -582,6 +583,7 @@ fn damage_sector(it: &mut WorldServers<'_>) -> RuleResult {
 /// Sets a directive on all nodes until the round ends.
 fn set_for_round(it: &mut WorldServers<'_>, name: &str, value: &str, usual: &str) {
     it.undo.push(format!("CONFIG SET {name} {usual}"));
+    it.hosts.iter_mut().for_each(|host| _ = host.settings.insert(name.into(), None));
     it.all().for_each(|index| drop(it.ask(index, &format!("CONFIG SET {name} {value}"))));
 }
 

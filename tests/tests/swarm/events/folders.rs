@@ -60,6 +60,16 @@ pub(crate) fn run_shell(dir: &Path, script: &str, other: &Path) {
     assert!(status.expect("a shell").success(), "{script}");
 }
 
+/// The first node imports what a Redis has left, and then keeps that file fit for its return.
+pub(crate) fn add_redis_file(it: &mut WorldServers<'_>) {
+    it.node(0).wipe();
+    let scripts = [
+        r"printf 'REDIS0009\376\0\0\3old\0011\377\0\0\0\0\0\0\0\0' >dump.rdb",
+        r"printf '*3\r\n$3\r\nSET\r\n$3\r\nold\r\n$1\r\n1\r\n' >appendonly.aof",
+    ];
+    change_files(it, 0, &scripts);
+}
+
 /// Runs one of these scripts in a node's folder, and syncs that. `$0` is a path beside it.
 fn change_files(it: &mut WorldServers<'_>, index: usize, scripts: &[&str]) {
     let script = scripts[it.rng.usize(..scripts.len())];
@@ -200,7 +210,7 @@ fn restore_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
         true => &["mv ../dump.rdb ."],
         false => &[
             "rm -rf ./*; cp ../dump.rdb .",
-            "find . -name 'shard-*' -delete; rm -rf eagle.pools snapshots; mv ../dump.rdb .",
+            "find . -name 'shard-*' -delete; rm -rf eagle.pools snapshots append*; mv ../dump.rdb .",
         ],
     };
     change_files(it, 0, scripts);
@@ -226,7 +236,7 @@ fn place_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
     let loss = PermittedLoss { kept_before, lost_after, at: now() };
     if is_start_refused(it, 0)? {
         let keeps_pools = it.rng.bool();
-        let restore = "find . -name 'shard-*' -delete; rm -rf eagle.pools snapshots";
+        let restore = "find . -name 'shard-*' -delete; rm -rf eagle.pools snapshots append*";
         change_files(it, 0, &[if keeps_pools { "rm dump.rdb" } else { restore }]);
         it.round.losses.extend((!keeps_pools).then(|| PermittedLoss { at: now(), ..loss }));
         it.start(0);

@@ -13,9 +13,12 @@ use crate::{
     deployment::WorldServers,
     events::faults::{self, EventOverlap, RoundEvent, during_burst, event},
     operation::{CommandWords, encode_all, now, words},
-    oracle::replies::{
-        self,
-        PermittedFailure::{Outage, Redirect, StaleRead},
+    oracle::{
+        replies::{
+            self,
+            PermittedFailure::{Handover, Outage, Redirect, StaleRead},
+        },
+        settings,
     },
     recipe::{ALL, CLUSTER, CLUSTERS, GROUP, REPLICAS, UNSHARDED, WITH_FAILOVER},
 };
@@ -52,6 +55,7 @@ pub(crate) const OPERATORS: &[RoundEvent] = &[
         restart(it, |it, index| it.hosts[index].is_old ^= true)
     }),
     event("failover", WITH_FAILOVER, EventOverlap::Any, &[Outage], fail_over),
+    event("handover", GROUP, EventOverlap::Alone, &[Handover], hand_over),
     event("role-swap", REPLICAS, EventOverlap::Alone, &[Outage, StaleRead], swap_roles),
     event("detached-replica", REPLICAS, EventOverlap::Alone, &[], detach_replica),
     event("slot-migration", CLUSTERS, EventOverlap::Any, &[], migrate_slots),
@@ -117,7 +121,14 @@ fn detach_replica(it: &mut WorldServers<'_>) -> RuleResult {
 fn write_documents(it: &mut WorldServers<'_>) -> RuleResult {
     let (primary, count) = (it.primary(), [30, 2 * DOCUMENTS][it.rng.usize(..2)]);
     let Some(mut connection) = it.connect(primary, 2) else { return Ok(()) };
-    it.has_index |= it.succeeds(primary, "FT.CREATE docs PREFIX 1 doc: SCHEMA t TAG");
+    // Only the step of a clock outlasts the first index. The second ends with its documents.
+    let is_temporary = it.recipe.has("temporary-indexes");
+    let life = if is_temporary { " TEMPORARY 1800" } else { "" };
+    it.has_index |=
+        it.succeeds(primary, &format!("FT.CREATE docs PREFIX 1 doc:{life} SCHEMA t TAG"));
+    if is_temporary {
+        it.ask(primary, "FT.CREATE brief PREFIX 1 doc:1 TEMPORARY 1 SCHEMA t TAG");
+    }
     let mut requests = Vec::new();
     for _ in 0..count {
         let [key, other] = [(); 2].map(|()| format!("doc:{}", it.rng.usize(..DOCUMENTS)));
@@ -145,10 +156,8 @@ fn set_directives(it: &mut WorldServers<'_>) -> RuleResult {
     it.rng.shuffle(&mut lines);
     for line in lines.iter().take(6) {
         let (name, value) = line.split_once(' ').expect("a value");
-        let args = [words("CONFIG SET"), vec![name.into(), value.into()]].concat();
         it.await_burst();
-        let reply = it.connect(victim, 2).and_then(|mut it| it.call_words(args));
-        it.trace(format!("n{victim}: CONFIG SET {line} => {:?}", reply.as_ref().map(text)));
+        settings::set(it, victim, name, value);
     }
     Ok(())
 }
@@ -302,6 +311,17 @@ fn fail_over(it: &mut WorldServers<'_>) -> RuleResult {
         it.sleep(&[0, 5, 50]);
     }
     Ok(())
+}
+
+/// A planned failover that nothing disturbs.
+fn hand_over(it: &mut WorldServers<'_>) -> RuleResult {
+    let old = it.primary();
+    it.await_burst();
+    it.ask(old, "FAILOVER");
+    it.wait_until("a FAILOVER does not end", |it| {
+        it.await_burst();
+        it.info(old, "replication", "master_failover_state").is_some_and(|it| it == "no-failover")
+    })
 }
 
 /// A planned failover between plain servers.

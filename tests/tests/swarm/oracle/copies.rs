@@ -111,8 +111,8 @@ pub(crate) fn check_keyspaces(it: &mut WorldServers<'_>) -> RuleResult {
     })
 }
 
-/// The keys of a node, with the tags of documents and the lengths of ballast. `SCAN` must find the
-/// same keys as `KEYS`, and a search the same number of documents.
+/// The indexes and keys of a node, with the tags of documents and the lengths of ballast. `SCAN`
+/// must find the same keys as `KEYS`, and a search the same number of documents.
 fn read_keyspace(
     it: &WorldServers<'_>,
     node: &NodeProcess,
@@ -157,7 +157,9 @@ fn read_keyspace(
             ));
         }
     }
-    Ok(keys.into_iter().zip(values).collect())
+    let indexes = names(&connection.call("FT._LIST").ok_or_else(lost)?);
+    let indexes = indexes.into_iter().map(|name| (name, "an index".into()));
+    Ok(keys.into_iter().zip(values).chain(indexes).collect())
 }
 
 /// Audits a snapshot of the primary's volume. With a bad byte in it, the start or a read may fail,

@@ -5,6 +5,7 @@
 //! | `history`, `replies` | what the clients have seen, and what of it is compared |
 //! | `search`, `model` | finds a serial order for each cell |
 //! | `copies`, `backups`, `subscribers` | the rules for replicas, snapshots, backups and listeners |
+//! | `settings` | the rule for changed directives |
 
 pub(crate) mod backups;
 pub(crate) mod copies;
@@ -12,4 +13,5 @@ pub(crate) mod history;
 pub(crate) mod model;
 pub(crate) mod replies;
 pub(crate) mod search;
+pub(crate) mod settings;
 pub(crate) mod subscribers;

@@ -12,6 +12,8 @@ pub(crate) enum PermittedFailure {
     Outage,
     /// Connections end.
     Disconnect,
+    /// The round's only outage is a planned failover. A request that gets no reply has not run.
+    Handover,
     /// A fault kills a server at an unknown time.
     Exit,
     Redirect,

@@ -207,6 +207,11 @@ fn entries(cell: &KeyCell, round: &RoundHistory) -> RuleResult<Option<Vec<Search
 /// unknown.
 fn follow_random_choices(record: &mut OperationRecord) -> bool {
     for (nth, command) in record.operation.commands.iter_mut().enumerate() {
+        // No audit shows which idempotent IDs a stream has.
+        if record.result.is_none() && (command.has_word("IDMP") || command.has_word("XIDMPRECORD"))
+        {
+            return false;
+        }
         if !lists("spop", command.spec.name) {
             continue;
         }

@@ -1,0 +1,56 @@
+//! What `CONFIG SET` has set stays: through failovers, when a server restarts itself, and through
+//! any start after `CONFIG REWRITE`.
+
+use eagle_resp::RespValue;
+use eagle_tests::{cluster::text, wait::TIMEOUT};
+
+use crate::{
+    RuleResult,
+    connection::NodeConnection,
+    deployment::WorldServers,
+    operation::{encode_all, words},
+    oracle::replies,
+    statistics,
+};
+
+/// The value in a reply of `CONFIG GET`.
+fn value_of(reply: &RespValue) -> Option<String> {
+    replies::parts(reply).get(1).map(text)
+}
+
+/// Sets a directive on a node, and records the value that the node then shows.
+pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &str) {
+    let requests = [
+        [words("CONFIG SET"), vec![name.into(), value.into()]].concat(),
+        words(&format!("CONFIG GET {name}")),
+    ];
+    let connection = it.connect(index, 2).inspect(|it| it.set_timeout(TIMEOUT));
+    let replies = connection.and_then(|mut it| it.exchange(&encode_all(&requests), 2));
+    let reply = replies.as_ref().map(|replies| text(&replies[0]));
+    it.trace(format!("n{index}: CONFIG SET {name} {value} => {reply:?}"));
+    let settings = &mut it.hosts[index].settings;
+    if settings.get(name) != Some(&None) {
+        match replies.and_then(|replies| value_of(&replies[1])) {
+            Some(shown) => settings.insert(name.into(), Some(shown)),
+            None => settings.remove(name),
+        };
+    }
+}
+
+/// Compares the nodes that are running with their records.
+pub(crate) fn check(it: &WorldServers<'_>) -> RuleResult {
+    for host in &it.hosts {
+        let Some(mut connection) = NodeConnection::open(host.node.port, 2) else { continue };
+        for (name, wanted) in host.settings.iter().filter_map(|it| Some((it.0, it.1.as_ref()?))) {
+            let shown = connection.call(&format!("CONFIG GET {name}")).as_ref().and_then(value_of);
+            if let Some(shown) = shown.filter(|shown| shown != wanted) {
+                let node = &host.node.name;
+                return Err(format!(
+                    "a setting is lost: {name} is {shown}, not {wanted}, on {node}"
+                ));
+            }
+            statistics::count("audited settings");
+        }
+    }
+    Ok(())
+}
