@@ -45,13 +45,21 @@ pub(crate) enum PoolOrigin {
     New,
     /// The recorded ones are gone.
     Missing,
-    /// They are others than the recorded ones, or older.
+    /// They are others than the recorded ones.
+    Foreign,
+    /// They are older than the recorded ones.
     Replaced,
     /// They are a copy, together with the record.
     Copied,
     /// They may have been overwritten in place. A change of their owner looks the same.
     Touched,
     Same,
+}
+
+impl PoolOrigin {
+    pub(crate) fn contradicts_record(self) -> bool {
+        matches!(self, Self::Foreign | Self::Replaced)
+    }
 }
 
 /// How `dump.rdb` has come into the folder.
@@ -72,6 +80,7 @@ pub(crate) struct RunEvidence {
     pub(crate) has_record: bool,
     /// The pools have another seed than the record, or an older version.
     pub(crate) contradicts_record: bool,
+    pub(crate) has_other_seed: bool,
     /// `None` if the last run has kept no record.
     pub(crate) was_stopped: Option<bool>,
     pub(crate) has_rebooted: bool,
@@ -97,6 +106,7 @@ impl RunEvidence {
         let pools = match self.pools {
             _ if !self.has_pools && self.has_record => PoolOrigin::Missing,
             _ if !self.has_pools => PoolOrigin::New,
+            _ if self.has_other_seed => PoolOrigin::Foreign,
             _ if self.contradicts_record => PoolOrigin::Replaced,
             FileChange::OtherFile => PoolOrigin::Copied,
             FileChange::Attributes | FileChange::Contents => PoolOrigin::Touched,
@@ -222,7 +232,7 @@ impl FileStamp {
 mod tests {
     use super::{
         FileChange::{Attributes, Contents, OtherFile},
-        PoolOrigin::{Copied, Missing, New, Replaced, Same, Touched},
+        PoolOrigin::{Copied, Foreign, Missing, New, Replaced, Same, Touched},
         RunEnd::{Crashed, PowerLost, Stopped, Unknown},
         SnapshotOrigin::{Doubtful, Known, Placed},
         *,
@@ -246,6 +256,8 @@ mod tests {
         ("an unmounted volume", |it| it.has_pools = false, Stopped, Missing, Known),
         ("older pools", |it| (it.contradicts_record, it.pools) = (true, OtherFile),
             Stopped, Replaced, Known),
+        ("another server's pools", |it| (it.contradicts_record, it.has_other_seed) = (true, true),
+            Stopped, Foreign, Known),
         ("a copy of the folder", |it| change_all(it, OtherFile), Stopped, Copied, Known),
         ("cp -r onto the folder", |it| change_all(it, Contents), Stopped, Touched, Known),
         ("chown -R", |it| change_all(it, Attributes), Stopped, Touched, Known),

@@ -40,13 +40,11 @@ use crate::{
     import::{
         error::ImportError,
         files::has_import_marker,
-        source::{RESTORED_DIR, has_loadable_files, restored_aof},
+        source::{AUTOMATIC_MARKER, RESTORED_DIR, has_loadable_files, restored_aof},
     },
     os::start_error::StartError,
 };
 
-/// Marks an AOF that the node has restored itself, and deletes after its import.
-const AUTOMATIC_MARKER: &str = "automatic";
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns when the node may start, and whether it has asked the store. The files of a node that
@@ -62,6 +60,8 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
     let unreadable = |error: ImportError| StartError::Import(error.to_string());
     let has_data = !pools::find(config)?.is_empty()
         || has_import_marker(dir).map_err(unreadable)?
+        // It has the writes that the backup may lack.
+        || on_file(dir, run_record::read_rescue)?.is_some_and(|path| path.exists())
         || has_loadable_files(config).map_err(unreadable)?
         || cluster.has_control_plane() && on_file(&dir.join(&cluster.file), file_ops::exists)?;
     if has_data && !is_founder || cluster.is_witness || !config.replica.primary.is_empty() {

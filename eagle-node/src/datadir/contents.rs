@@ -28,7 +28,10 @@ use crate::{
         error::ImportError,
         files::{ImportPlan, TARGET_FILE},
         known_files::{FileFingerprint, KnownFiles},
-        source::{PoolUse, loadable_aof, own_file_suffix, restored_aof, snapshot_paths},
+        source::{
+            AUTOMATIC_MARKER, PoolUse, RESTORED_DIR, loadable_aof, own_file_suffix, restored_aof,
+            snapshot_paths,
+        },
     },
     last_run::{PoolOrigin, RunEnd, SnapshotOrigin},
     os::start_error::StartError,
@@ -101,7 +104,7 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
     let pools = match found.last_run.pools {
         _ if !has_data || imports_file || is_emptied => PoolUse::None,
         _ if config.accept_damage => PoolUse::Restored,
-        PoolOrigin::Replaced => PoolUse::Restored,
+        origin if origin.contradicts_record() => PoolUse::Restored,
         _ => PoolUse::Current,
     };
     warnings.extend(ImportPlan::warnings(import.as_ref(), config, pools));
@@ -135,7 +138,32 @@ fn placed_files(config: &Config, found: &FoundFolder) -> Vec<PathBuf> {
 }
 
 /// The step that ends the use of pools.
-const MOVE_POOLS: &str = "move the files 'shard-*' and 'eagle.pools' away";
+const MOVE_POOLS: &str = "move 'eagle.pools' and the files 'shard-*' away, also from 'pool-dirs'";
+
+/// Says how to go on without the pools. `plan` is that of a folder without their record.
+fn missing_pools_error(
+    dir: &Path,
+    plan: Option<Option<ImportPlan>>,
+    placed: Option<&PathBuf>,
+    rescue: Option<&PathBuf>,
+) -> StartError {
+    let (outcome, option) = match (placed, plan.as_ref().map(|plan| plan.as_ref()?.path())) {
+        (Some(path), _) => {
+            ("load the new file".into(), format!("--load-snapshot {}", path.display()))
+        }
+        (None, Some(Some(path))) => (format!("load '{}'", path.display()), String::new()),
+        (None, Some(None)) => ("start empty".into(), String::new()),
+        (None, None) => ("choose a file".into(), String::new()),
+    };
+    let saved = rescue.map(|path| format!(" Their data was saved as '{}'.", path.display()));
+    StartError::Pools(format!(
+        "The pools of the last start are missing: check 'pool-dirs' and their mounts.{} To \
+         {outcome} instead, remove '{}'{}.",
+        saved.unwrap_or_default(),
+        dir.join(run_record::FILE_NAME).display(),
+        if option.is_empty() { option } else { format!(", and start with '{option}'") }
+    ))
+}
 
 /// Chooses what to import, unless it is unclear which data the operator means.
 fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPlan>, StartError> {
@@ -149,20 +177,25 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     }
     let placed = placed_files(config, found);
     if last_run.pools == PoolOrigin::Missing {
-        // Any file may be older than the pools, so only the one that the last run has named may
-        // replace them, and only if the operator has not offered another since.
+        // Any file may be older than the pools. So they are only replaced by the snapshot that the
+        // last run has named, unless the operator has offered another, or by a newer source.
         let rescue = facts.and_then(|facts| facts.rescue.as_ref()).map(|path| dir.join(path));
+        let is_restored = dir.join(RESTORED_DIR).join(AUTOMATIC_MARKER).exists();
         let can_sync =
             config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
-        return match rescue.filter(|rescue| placed.iter().all(|path| path == rescue)) {
-            Some(rescue) => import(&rescue),
-            None if can_sync => plan.map_err(failed),
-            None => Err(StartError::Pools(format!(
-                "The pools of the last start are missing: check 'pool-dirs' and their mounts. To \
-                 start without their data, or from a file, remove '{}'.",
-                dir.join(run_record::FILE_NAME).display()
-            ))),
+        return match rescue.as_ref().filter(|path| placed.is_empty() && path.exists()) {
+            Some(rescue) => import(rescue),
+            None if is_restored => plan.map_err(failed),
+            None if can_sync => Ok(None),
+            None => Err(missing_pools_error(dir, plan.ok(), placed.first(), rescue.as_ref())),
         };
+    }
+    if last_run.pools == PoolOrigin::Foreign && !config.cluster.has_control_plane() {
+        return Err(StartError::Pools(format!(
+            "The pools are not those of the last start, whose own may be hidden by a mount: put \
+             those back. To use these instead, remove '{}'.",
+            dir.join(run_record::FILE_NAME).display()
+        )));
     }
     let is_snapshot = placed == snapshot_paths(config)[1..];
     let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);

@@ -57,11 +57,12 @@ impl FoundFolder {
             known: KnownFiles::read(config),
         };
         let [_, snapshot] = snapshot_paths(config);
+        let both = record.as_ref().zip(found.first_pool);
         let mut evidence = RunEvidence {
             has_pools: !pools.is_empty(),
             has_record: record.is_some(),
-            contradicts_record: (record.zip(found.first_pool))
-                .is_some_and(|(record, pool)| record.contradicts(&pool)),
+            contradicts_record: both.is_some_and(|(record, pool)| record.contradicts(&pool)),
+            has_other_seed: both.is_some_and(|(record, pool)| record.names_other_set(&pool)),
             is_snapshot_new: found.is_new(&snapshot),
             may_be_unrecorded: found.known.is_empty() && !is_foreign(&snapshot),
             ..RunEvidence::default()

@@ -63,6 +63,9 @@ pub(crate) fn check(pools: &[PoolName], dir: &Path, shared: &SharedState) -> boo
         .iter()
         .find(|pool| pool.has_left(dir).inspect_err(|_| has_error = true).unwrap_or(false));
     let flag = &shared.integrity.is_pool_unlinked;
+    if unlinked.is_none() && !has_error && flag.load(Ordering::Acquire) {
+        super::run_record::forget_rescue(dir);
+    }
     if unlinked.is_none() && has_error
         || flag.swap(unlinked.is_some(), Ordering::AcqRel) == unlinked.is_some()
     {

@@ -29,7 +29,7 @@ use crate::{
         known_files::{FileFingerprint, KnownFiles},
         source::{PoolUse, loadable_files, snapshot_paths},
     },
-    last_run::{FileChange, FileStamp, PoolOrigin, RunEnd},
+    last_run::{FileChange, FileStamp, RunEnd},
     os::{entropy::entropy, start_error::StartError},
     replication::{
         replica::resume_file::{PoolSession, ResumeFile},
@@ -65,7 +65,7 @@ pub(super) struct RunFacts {
     /// The incarnations of a member's resharded pools, by the ID of the first.
     pub(super) resharded: Vec<(u64, u64)>,
     pub(super) stop: Option<StopFacts>,
-    /// The snapshot that replaces deleted pools.
+    /// The snapshot that has the data of deleted pools.
     pub(super) rescue: Option<PathBuf>,
 }
 
@@ -107,6 +107,11 @@ impl RunRecord {
         }
     }
 
+    /// Whether a pool is of another set. A record that was lost and written again names none.
+    pub(super) fn names_other_set(&self, pool: &Superblock) -> bool {
+        self.pools.is_some_and(|(seed, _)| seed != 0 && seed != pool.hash_seed)
+    }
+
     /// Whether a pool is of another set, or older. A power loss may undo its last step.
     pub(super) fn contradicts(&self, pool: &Superblock) -> bool {
         self.pools
@@ -125,7 +130,7 @@ impl PoolSet {
     ) -> Result<u64, StartError> {
         let (dir, found) = (config.data_dir(), &self.found);
         let is_kept = plan.import.as_ref().is_none_or(ImportPlan::is_sync)
-            && found.last_run.pools != PoolOrigin::Replaced
+            && !found.last_run.pools.contradicts_record()
             && !(found.has_local_writes() && config.replica.primary.is_empty())
             && self.shutdown_counts.unsafe_shutdown().is_none();
         self.saved_backlog = backlog_file::read_and_remove(dir, &found.pools)
@@ -139,15 +144,13 @@ impl PoolSet {
         if let Err(error) = KnownFiles::read(config).update(&loadable_files(config), &[], true) {
             tracing::warn!("The record of loaded files cannot be written: {error}");
         }
-        let name = &config.import.snapshot;
-        let named = (!name.is_empty()).then(|| FileFingerprint::of_data(&dir.join(name)));
         self.write_pid()?;
         self.facts = RunFacts {
             // The marker must stay valid until the flush is complete.
             id: found.facts.as_ref().filter(|_| plan.recovers_flush).map_or(entropy(), |it| it.id),
             boot_id: boot_id(),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?.unwrap_or_default(),
-            load_snapshot: (name.clone(), named.flatten()),
+            load_snapshot: named_snapshot(config),
             resharded,
             ..RunFacts::default()
         };
@@ -207,15 +210,40 @@ impl PoolSet {
     }
 }
 
-/// Records that this snapshot replaces pools that were deleted.
+/// The value of [`RunFacts::load_snapshot`].
+fn named_snapshot(config: &Config) -> (String, Option<FileFingerprint>) {
+    let name = &config.import.snapshot;
+    let file = (!name.is_empty()).then(|| FileFingerprint::of_data(&config.data_dir().join(name)));
+    (name.clone(), file.flatten())
+}
+
+/// Records that this snapshot has the data of pools that were deleted.
 pub(super) fn record_rescue(config: &Config, snapshot: &Path) -> io::Result<()> {
     let (dir, path) = (config.data_dir(), config.data_dir().join(FILE_NAME));
     let mut record = file_ops::retry(|| RunRecord::read(&path))?.unwrap_or_default();
+    // The record may have been deleted with them.
+    let new = || RunFacts { load_snapshot: named_snapshot(config), ..RunFacts::default() };
     // A relative path stays valid in a copy of the directory.
-    record.facts.get_or_insert_default().rescue =
+    record.facts.get_or_insert_with(new).rescue =
         Some(snapshot.strip_prefix(dir).unwrap_or(snapshot).to_owned());
     record.write(&path);
     Ok(())
+}
+
+/// The recorded snapshot of deleted pools.
+pub(crate) fn read_rescue(dir: &Path) -> io::Result<Option<PathBuf>> {
+    let record = file_ops::retry(|| RunRecord::read(&dir.join(FILE_NAME)))?;
+    Ok(record.and_then(|record| Some(dir.join(record.facts?.rescue?))))
+}
+
+/// Erases that, before pools that are back take further writes.
+pub(super) fn forget_rescue(dir: &Path) {
+    let path = dir.join(FILE_NAME);
+    if let Ok(Some(mut record)) = file_ops::retry(|| RunRecord::read(&path))
+        && record.facts.as_mut().and_then(|facts| facts.rescue.take()).is_some()
+    {
+        record.write(&path);
+    }
 }
 
 /// Notes the present `dump.rdb` as one that nobody has put there during this run.

@@ -26,7 +26,7 @@ pub(crate) enum ImportError {
          yes', else with '--load-snapshot {snapshot}'."
     )]
     AmbiguousSource { aof: PathBuf, snapshot: PathBuf },
-    /// The `dump.rdb` of somebody else is older than the node's own snapshot.
+    /// The `dump.rdb` or the AOF of somebody else is older than the node's own snapshot.
     #[error(
         "'{placed}' was put here, but '{own}' is newer, and EagleDB begins with one of them: move \
          the other away."

@@ -27,6 +27,8 @@ use crate::{
 /// Where `eagle-node backup restore` writes its AOF, whatever the configuration names.
 pub(crate) const RESTORED_DIR: &str = "appendonlydir";
 pub(crate) const RESTORED_MANIFEST: &str = "appendonly.aof.manifest";
+/// Marks such an AOF that the node has restored itself, and deletes after its import.
+pub(crate) const AUTOMATIC_MARKER: &str = "automatic";
 
 /// How a start uses existing pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,17 +85,24 @@ impl ImportSource {
             && aof.is_some()
             && try_is_foreign(&own_path)
                 .map_err(|error| ImportError::unreadable(&own_path, error))?;
-        let aof = if !prefers_aof && modified(&own)? >= modified(&aof)? { None } else { aof };
+        let (aof, skipped) = match !prefers_aof && modified(&own)? >= modified(&aof)? {
+            true => (None, aof),
+            false => (aof, None),
+        };
         let is_newest = aof.is_none() && modified(&own)? >= modified(&snapshot)?;
         if own.is_some() && may_share_dir(config) {
             return Ok(own);
         } else if is_newest {
             // A backup that was put back may have its old time.
-            let is_placed = KnownFiles::read(config).is_new(&redis_path)
+            let known = KnownFiles::read(config);
+            let is_placed = known.is_new(&redis_path)
                 && FileFingerprint::of_data(&redis_path) != FileFingerprint::of_data(&own_path);
-            return match is_placed {
-                true => Err(ImportError::AmbiguousSnapshot { placed: redis_path, own: own_path }),
-                false => Ok(own),
+            let is_new =
+                |aof: &Self| !known.is_empty() && aof.files().iter().any(|file| known.is_new(file));
+            let aof_path = skipped.filter(is_new).map(|aof| aof.path().to_owned());
+            return match is_placed.then_some(redis_path).or(aof_path) {
+                Some(placed) => Err(ImportError::AmbiguousSnapshot { placed, own: own_path }),
+                None => Ok(own),
             };
         }
         match (aof, snapshot) {

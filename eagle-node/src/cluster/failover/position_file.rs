@@ -159,7 +159,7 @@ fn find_incarnation(
     let may_lack_syncs =
         boot.has_deferred_syncs || sync != SyncMode::Always || found.are_unprotected;
     match (found.last_run.pools, found.last_run.end) {
-        (PoolOrigin::New | PoolOrigin::Missing | PoolOrigin::Replaced, _)
+        (PoolOrigin::New | PoolOrigin::Missing | PoolOrigin::Foreign | PoolOrigin::Replaced, _)
         | (PoolOrigin::Copied, RunEnd::Unknown | RunEnd::Crashed | RunEnd::PowerLost) => {
             incarnation::new_lineage(before, entropy())
         }
@@ -313,7 +313,7 @@ impl PositionRecorder {
         let is_torn = stored.as_ref().is_some_and(Option::is_none);
         let mut record = stored.flatten().unwrap_or_default();
         let origin = found.map_or(PoolOrigin::New, |found| found.last_run.pools);
-        let are_pools_copied = matches!(origin, PoolOrigin::Copied | PoolOrigin::Replaced);
+        let are_pools_copied = origin == PoolOrigin::Copied || origin.contradicts_record();
         let is_restored = are_pools_copied || origin == PoolOrigin::Touched;
         let has_lost_power = found.is_some_and(PoolsAtStartup::has_lost_power);
         let has_rebooted = boot.as_ref().is_some_and(BootRecord::has_rebooted);

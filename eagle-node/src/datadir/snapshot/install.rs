@@ -87,8 +87,7 @@ pub(super) fn install_rescue(
     let is_placed = run_record::replaced_snapshot(&alias).is_some() && redis_aof(config).is_none();
     let has_pools =
         pools::find(config).is_ok_and(|found| found.len() == usize::from(config.shards));
-    let is_needed = !has_pools && !has_successor;
-    if is_needed && !is_placed {
+    if !is_placed && !has_pools && !has_successor {
         install(temp, config, aof)?;
         return run_record::record_rescue(config, &newest);
     }
@@ -106,8 +105,7 @@ pub(super) fn install_rescue(
         preserve(&newest)?;
         file_ops::unlink(&newest)?;
     }
-    file_ops::sync_dir(directory_of(&newest))?;
-    if is_needed { run_record::record_rescue(config, &alias) } else { Ok(()) }
+    file_ops::sync_dir(directory_of(&newest))
 }
 
 /// The temporary name of the link or copy in `dir`. An operator's upload may be `dump.rdb.new`.

@@ -129,6 +129,32 @@ fn a_new_file_beside_the_snapshot_of_deleted_pools_stops_the_start() {
 }
 
 #[test]
+fn an_older_append_only_file_is_not_skipped_for_the_own_snapshot() {
+    let (folder, server) = flushed_server();
+    stop(server);
+    let aof = encode(&[b"SET", b"source", b"placed"]);
+    fs::write(folder.path().join("appendonly.aof"), aof).expect("a file");
+    run_in(&folder, "touch -d 2020-01-01 appendonly.aof; rm shard-* eagle.pools");
+    assert!(try_start(&folder, &[]).is_none());
+}
+
+#[test]
+fn pools_that_return_after_their_replacement_stop_the_start() {
+    // They lack the writes since then. A `load-snapshot` from before is no new file.
+    let (folder, options) = (new_folder(), ["--load-snapshot", "seed.rdb"]);
+    fs::write(folder.path().join("seed.rdb"), snapshot("seed")).expect("a file");
+    let server = start(&folder, &options);
+    assert_eq!(call(&server, "SET source later"), "OK");
+    run_in(&folder, "mkdir volume; mv shard-* volume; rm eagle.pools");
+    stop(server);
+    let server = start(&folder, &options);
+    assert_eq!(call(&server, "GETDEL source"), "later");
+    stop(server);
+    run_in(&folder, "rm shard-*; mv volume/* .");
+    assert!(try_start(&folder, &options).is_none());
+}
+
+#[test]
 fn the_own_snapshot_never_stands_in_for_missing_pools() {
     // Neither a stop without them, new attributes nor a lost record make it one that was put there.
     for (is_running, script) in
@@ -292,7 +318,6 @@ fn a_snapshot_that_replaces_the_pools_of_a_running_server_is_loaded() {
     // The server's own old snapshot does not count, even without its record.
     for (script, keys) in [
         ("cp dump.rdb .upload; rm -r ./*; mv .upload dump.rdb", "1000"),
-        ("cp dump.rdb .upload; rm shard-*; mv .upload dump.rdb", "1000"),
         ("rm -r shard-* eagle.*", "1"),
     ] {
         let (folder, server) = flushed_server();
