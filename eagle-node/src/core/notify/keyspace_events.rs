@@ -218,7 +218,8 @@ impl Core {
             self.invalidate_lost_slots();
         }
         self.handle_local_events();
-        if self.ongoing.keyspace_events.has_pending() {
+        // A borrowed turn has taken no messages, among which an earlier event may be.
+        if self.ongoing.keyspace_events.has_pending() && !self.is_on_borrower_thread {
             self.publish_events();
         }
         self.flush_invalidations();
