@@ -419,7 +419,9 @@ impl Core {
         declared_flags.map_or(Ok(()), |declared_flags| {
             self.check_script_flags(session, declared_flags, is_read_only)
         })?;
-        let writes = !is_read_only && !declared_flags.is_some_and(ScriptFlags::never_writes);
+        let writes = !is_read_only
+            && !session.access.began_when_down
+            && !declared_flags.is_some_and(ScriptFlags::never_writes);
         Ok(ResolvedScript { job, declared_flags, key_count, writes })
     }
 

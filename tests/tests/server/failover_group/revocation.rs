@@ -113,7 +113,9 @@ fn a_primary_that_serves_only_reads_lets_no_script_write() {
     group.wait_for_reply(primary, "PUBLISH news text", "READONLY");
     for call in ["'SET',KEYS[1],1", "'FLUSHALL'"] {
         let reply = group.call(primary, &format!("EVAL return(redis.call({call})) 1 key"));
-        assert!(reply.contains("down and readonly"), "{call}: {reply}");
+        // The core of a shipped script only knows that it may not write.
+        let reasons = ["down and readonly", "from read-only scripts"];
+        assert!(reasons.iter().any(|it| reply.contains(it)), "{call}: {reply}");
     }
     assert_eq!(group.call(primary, "EVAL return(redis.call('GET',KEYS[1])) 1 key"), "value");
 }
