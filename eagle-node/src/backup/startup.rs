@@ -61,7 +61,7 @@ pub(crate) fn restore_if_empty(config: &Config, is_founder: bool) -> Result<bool
     let has_data = !pools::find(config)?.is_empty()
         || has_import_marker(dir).map_err(unreadable)?
         // It has the writes that the backup may lack.
-        || on_file(dir, run_record::read_rescue)?.is_some_and(|path| path.exists())
+        || on_file(dir, run_record::find_rescue)?.is_some()
         || has_loadable_files(config).map_err(unreadable)?
         || cluster.has_control_plane() && on_file(&dir.join(&cluster.file), file_ops::exists)?;
     if has_data && !is_founder || cluster.is_witness || !config.replica.primary.is_empty() {

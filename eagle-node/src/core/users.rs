@@ -248,8 +248,8 @@ fn holds_locks(core: &Core, session: &Session) -> bool {
     session.keys_are_locked() || core.hold.in_transaction()
 }
 
-/// Checks a node command that needs more than [`check_provisional`] has ensured. Returns `Some` if it
-/// is refused, or waits. Then it starts again with all checks.
+/// Checks a node command that needs more than [`check_provisional`] has ensured. Returns `Some` if
+/// it is refused, or waits. Then it starts again with all checks.
 pub(super) fn check_confirmed(
     core: &mut Core,
     session: &mut Session,

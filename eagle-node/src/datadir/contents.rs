@@ -143,7 +143,7 @@ const MOVE_POOLS: &str = "move 'eagle.pools' and the files 'shard-*' away, also 
 /// Says how to go on without the pools. `plan` is that of a folder without their record.
 fn missing_pools_error(
     dir: &Path,
-    plan: Option<Option<ImportPlan>>,
+    plan: &Result<Option<ImportPlan>, ImportError>,
     placed: Option<&PathBuf>,
     rescue: Option<&PathBuf>,
 ) -> StartError {
@@ -151,9 +151,9 @@ fn missing_pools_error(
         (Some(path), _) => {
             ("load the new file".into(), format!("--load-snapshot {}", path.display()))
         }
-        (None, Some(Some(path))) => (format!("load '{}'", path.display()), String::new()),
-        (None, Some(None)) => ("start empty".into(), String::new()),
-        (None, None) => ("choose a file".into(), String::new()),
+        (None, Ok(Some(path))) => (format!("load '{}'", path.display()), String::new()),
+        (None, Ok(None)) => ("start empty".into(), String::new()),
+        (None, Err(_)) => ("choose a file".into(), String::new()),
     };
     let saved = rescue.map(|path| format!(" Their data was saved as '{}'.", path.display()));
     StartError::Pools(format!(
@@ -179,15 +179,16 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     if last_run.pools == PoolOrigin::Missing {
         // Any file may be older than the pools. So they are only replaced by the snapshot that the
         // last run has named, unless the operator has offered another, or by a newer source.
-        let rescue = facts.and_then(|facts| facts.rescue.as_ref()).map(|path| dir.join(path));
-        let is_restored = dir.join(RESTORED_DIR).join(AUTOMATIC_MARKER).exists();
+        let rescue = on_file(dir, run_record::find_rescue)?;
+        let is_restored =
+            on_file(&dir.join(RESTORED_DIR).join(AUTOMATIC_MARKER), file_ops::exists)?;
         let can_sync =
             config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
-        return match rescue.as_ref().filter(|path| placed.is_empty() && path.exists()) {
+        return match rescue.as_ref().filter(|_| placed.is_empty()) {
             Some(rescue) => import(rescue),
             None if is_restored => plan.map_err(failed),
             None if can_sync => Ok(None),
-            None => Err(missing_pools_error(dir, plan.ok(), placed.first(), rescue.as_ref())),
+            None => Err(missing_pools_error(dir, &plan, placed.first(), rescue.as_ref())),
         };
     }
     if last_run.pools == PoolOrigin::Foreign && !config.cluster.has_control_plane() {

@@ -230,10 +230,13 @@ pub(super) fn record_rescue(config: &Config, snapshot: &Path) -> io::Result<()> 
     Ok(())
 }
 
-/// The recorded snapshot of deleted pools.
-pub(crate) fn read_rescue(dir: &Path) -> io::Result<Option<PathBuf>> {
+/// The recorded snapshot of deleted pools, if it still exists.
+pub(crate) fn find_rescue(dir: &Path) -> io::Result<Option<PathBuf>> {
     let record = file_ops::retry(|| RunRecord::read(&dir.join(FILE_NAME)))?;
-    Ok(record.and_then(|record| Some(dir.join(record.facts?.rescue?))))
+    let Some(path) = record.and_then(|record| Some(dir.join(record.facts?.rescue?))) else {
+        return Ok(None);
+    };
+    Ok(file_ops::exists(&path)?.then_some(path))
 }
 
 /// Erases that, before pools that are back take further writes.

@@ -118,21 +118,14 @@ impl ShardEngine {
         let first_change = self.begin_isolation_check();
         let searched = is_one_of_several_writes(context).then(|| self.shard.searched_changes());
         let block_ms = run(&mut self.shard, &mut call, options);
-        if let Some(before) = searched {
-            self.count_searched_write(context, before);
-        }
+        searched.into_iter().for_each(|before| self.count_searched_write(context, before));
         if let Some(first) = first_change {
             self.assert_is_isolated(client, context, call.reply.out.get(reply_start), first);
         }
         self.shard.set_must_finish(false);
         self.end_command(transaction);
         if self.shard.has_changes() {
-            let reply =
-                if call.reply.is_truncated() { &[][..] } else { &call.reply.out[reply_start..] };
-            if !context.meta.source.is_replayed() && self.is_writable_replica() {
-                self.record_replica_local_keys();
-            }
-            self.collect_changes(Some((context, reply)), lock_holder);
+            self.collect_own_changes(context, (&call.reply, reply_start), lock_holder);
         }
         if !context.meta.scope.may_wait()
             && block_ms.is_some()
@@ -168,6 +161,21 @@ impl ShardEngine {
             }
         };
         no_reply.map_or(Ok(ExecOutcome { durable_position, block_ms }), Err)
+    }
+
+    /// Collects the changes of the command whose reply begins at `start`.
+    #[inline]
+    fn collect_own_changes(
+        &mut self,
+        context: &RequestContext<'_>,
+        (reply, start): (&Reply<'_>, usize),
+        lock_holder: Option<ClientId>,
+    ) {
+        let reply = if reply.is_truncated() { &[][..] } else { &reply.out[start..] };
+        if !context.meta.source.is_replayed() && self.is_writable_replica() {
+            self.record_replica_local_keys();
+        }
+        self.collect_changes(Some((context, reply)), lock_holder);
     }
 
     /// The shard's execution options for a command.

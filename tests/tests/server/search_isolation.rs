@@ -74,6 +74,7 @@ fn a_query_by_labels_sees_a_whole_write_to_several_series() {
 
 #[test]
 fn a_search_beside_other_writes_locks_nothing() {
+    // Its documents change one at a time, and the transactions change other keys.
     let server = ServerProcess::eagledb(&["--shards", "4"]);
     let mut client = connect(&server);
     assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");

@@ -107,7 +107,7 @@ pub(crate) struct WorldServers<'a> {
     /// The times before and after a snapshot that is yet to be audited.
     pub snapshot: Option<(u64, u64)>,
     pub has_short_timeout: bool,
-    /// A node has lost its disk in this round. The others must not give up their sync by resharding.
+    /// A node has lost its disk in this round, so the others must stay in sync.
     pub keeps_shards: bool,
     /// Whether the index of the documents has been created.
     pub has_index: bool,

@@ -96,7 +96,8 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         UNSHARDED,
         "exec scripts shards",
         "power-loss host-power-loss kill kill-at-mark kill-at-call slow-disk disk-error ballast \
-         durable-clients pmem flushes compaction checkpoint-bytes stalled-reader snapshot config-set",
+         durable-clients pmem flushes compaction checkpoint-bytes stalled-reader snapshot \
+         config-set",
     ),
     subject(
         "syncs",

@@ -67,10 +67,21 @@ impl Core {
         {
             return Some(flow);
         }
-        // The remaining checks only apply in cluster mode.
         if !self.config.cluster.is_enabled {
             return None;
         }
+        self.check_in_cluster(session, (row, resolved), args, now)
+    }
+
+    /// The checks that only apply in cluster mode.
+    #[inline(always)]
+    fn check_in_cluster(
+        &mut self,
+        session: &mut Session,
+        (row, resolved): (&'static CommandRow, &DecodedRequest),
+        args: Args<'_>,
+        now: TurnTime,
+    ) -> Option<DispatchFlow> {
         if let Some(epoch) = session.options.cleanup_epoch {
             // After a failover, the keys that it has listed may have been migrated here again.
             let current = self.cluster().and_then(|(view, _)| view.topology.group_of(view.me));

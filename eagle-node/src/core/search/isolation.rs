@@ -12,9 +12,9 @@ use eagle_resp::OwnedArgs;
 use eagle_shard::spec::{CommandSpec, SearchKind};
 
 use crate::{
-    core::{Core, connection::Session, transaction::key_analysis::KeyScope},
+    core::{Core, transaction::key_analysis::KeyScope},
     engine::request::RequestContext,
-    origin::TurnTime,
+    origin::{ConnId, TurnTime},
     shared::searched_writes::SearchedData,
     table,
 };
@@ -93,10 +93,15 @@ impl IsolationCheck {
 /// Runs a search again with all keys locked. It is counted and monitored only once.
 pub(crate) fn repeat_with_locks(
     core: &mut Core,
-    session: &mut Session,
+    (conn, reply_slot): (ConnId, u32),
     (spec, args): (&'static CommandSpec, &OwnedArgs),
     now: TurnTime,
 ) {
-    core.run_as_transaction(session, table::row(spec), args.as_args(), (KeyScope::All, false), now);
-    session.transaction.iter_mut().for_each(|transaction| transaction.is_repeat = true);
+    core.update_session(conn, |core, session| {
+        session.replies.restore_mute_of(reply_slot);
+        session.replies.fill_slot(reply_slot, &[], None);
+        let (row, locks) = (table::row(spec), (KeyScope::All, false));
+        core.run_as_transaction(session, row, args.as_args(), locks, now);
+        session.transaction.iter_mut().for_each(|transaction| transaction.is_repeat = true);
+    });
 }

@@ -601,12 +601,8 @@ impl Core {
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: FinishedFanOut, now: TurnTime) {
         if let Some(args) = &finished.repeated {
-            self.update_session(finished.conn, |core, session| {
-                session.replies.restore_mute_of(finished.reply_slot);
-                session.replies.fill_slot(finished.reply_slot, &[], None);
-                isolation::repeat_with_locks(core, session, (finished.spec, args), now);
-            });
-            return;
+            let place = (finished.conn, finished.reply_slot);
+            return isolation::repeat_with_locks(self, place, (finished.spec, args), now);
         }
         let reply_bytes = finished.reply.len() + pieces::owned_len(&finished.pieces);
         // If a slot has no keys, a tool assigns it to another node. Replicas must know that first.

@@ -99,6 +99,7 @@ fn a_snapshot_that_an_earlier_start_has_seen_counts_when_it_is_put_back() {
 
 #[test]
 fn no_file_replaces_missing_pools_until_their_record_is_removed() {
+    // It may be older than the pools of an unmounted volume.
     for (name, contents) in [
         ("appendonly.aof", encode(&[b"SET", b"source", b"placed"])),
         ("dump.rdb", snapshot("placed")),
@@ -130,6 +131,7 @@ fn a_new_file_beside_the_snapshot_of_deleted_pools_stops_the_start() {
 
 #[test]
 fn an_older_append_only_file_is_not_skipped_for_the_own_snapshot() {
+    // A copy keeps the time of its original.
     let (folder, server) = flushed_server();
     stop(server);
     let aof = encode(&[b"SET", b"source", b"placed"]);

@@ -463,8 +463,8 @@ async fn xread(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     if spec.writes() {
         // Every stream must have the group before the first one is changed.
         (0..keys.len()).for_each(|nth| send(steps, nth, &read::CHECK_XREADGROUP, args));
-        // A shard must not run out of space after another has delivered. Only a restart undoes that,
-        // as it does for the `EXEC` or script around the command.
+        // A shard must not run out of space after another has delivered. Only a restart undoes
+        // that, as it does for the `EXEC` or script around the command.
         if !steps.context.meta.scope.is_locked() && read::may_be_large(args) {
             for to in BTreeSet::from_iter(keys.iter().map(|(core, _)| *core)) {
                 let own = (first..).zip(keys).filter(|(_, key)| key.0 == to).map(|(at, _)| at);
