@@ -29,8 +29,8 @@ use crate::{
         files::{ImportPlan, TARGET_FILE},
         known_files::{FileFingerprint, KnownFiles},
         source::{
-            AUTOMATIC_MARKER, PoolUse, RESTORED_DIR, loadable_aof, own_file_suffix, restored_aof,
-            snapshot_paths,
+            AUTOMATIC_MARKER, PoolUse, RESTORED_DIR, RESTORED_MANIFEST, loadable_aof,
+            own_file_suffix, restored_aof, snapshot_paths,
         },
     },
     last_run::{PoolOrigin, RunEnd, SnapshotOrigin},
@@ -155,7 +155,10 @@ fn missing_pools_error(
         (None, Ok(None)) => ("start empty".into(), String::new()),
         (None, Err(_)) => ("choose a file".into(), String::new()),
     };
-    let saved = rescue.map(|path| format!(" Their data was saved as '{}'.", path.display()));
+    let saved = rescue.zip(placed).map(|(rescue, placed)| {
+        let (rescue, placed) = (rescue.display(), placed.display());
+        format!(" To load their data from '{rescue}', move '{placed}' away.")
+    });
     StartError::Pools(format!(
         "The pools of the last start are missing: check 'pool-dirs' and their mounts.{} To \
          {outcome} instead, remove '{}'{}.",
@@ -176,27 +179,27 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
         return plan.map_err(failed);
     }
     let placed = placed_files(config, found);
+    // Its data then replaces whatever this node loads.
+    let has_peer =
+        || config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
     if last_run.pools == PoolOrigin::Missing {
         // Any file may be older than the pools. So they are only replaced by the snapshot that the
         // last run has named, unless the operator has offered another, or by a newer source.
-        let rescue = on_file(dir, run_record::find_rescue)?;
-        let is_restored =
-            on_file(&dir.join(RESTORED_DIR).join(AUTOMATIC_MARKER), file_ops::exists)?;
-        let can_sync =
-            config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
+        let (rescue, restored) = (on_file(dir, run_record::find_rescue)?, dir.join(RESTORED_DIR));
+        let is_restored = placed.contains(&restored.join(RESTORED_MANIFEST))
+            && on_file(&restored.join(AUTOMATIC_MARKER), file_ops::exists)?;
         return match rescue.as_ref().filter(|_| placed.is_empty()) {
             Some(rescue) => import(rescue),
-            None if is_restored => plan.map_err(failed),
-            None if can_sync => Ok(None),
+            None if is_restored || has_peer() => plan.map_err(failed),
             None => Err(missing_pools_error(dir, &plan, placed.first(), rescue.as_ref())),
         };
     }
-    if last_run.pools == PoolOrigin::Foreign && !config.cluster.has_control_plane() {
-        return Err(StartError::Pools(format!(
+    if last_run.pools == PoolOrigin::Foreign && !config.accept_damage && !has_peer() {
+        return Err(StartError::Pools(
             "The pools are not those of the last start, whose own may be hidden by a mount: put \
-             those back. To use these instead, remove '{}'.",
-            dir.join(run_record::FILE_NAME).display()
-        )));
+             those back, or use these with 'accept-damage yes'."
+                .into(),
+        ));
     }
     let is_snapshot = placed == snapshot_paths(config)[1..];
     let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);

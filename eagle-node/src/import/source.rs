@@ -97,8 +97,9 @@ impl ImportSource {
             let known = KnownFiles::read(config);
             let is_placed = known.is_new(&redis_path)
                 && FileFingerprint::of_data(&redis_path) != FileFingerprint::of_data(&own_path);
-            let is_new =
-                |aof: &Self| !known.is_empty() && aof.files().iter().any(|file| known.is_new(file));
+            // Without pools, a server does not record the files that it has only seen.
+            let is_recorded = config.pool != PoolMode::None && !known.is_empty();
+            let is_new = |aof: &Self| is_recorded && aof.files().iter().any(|it| known.is_new(it));
             let aof_path = skipped.filter(is_new).map(|aof| aof.path().to_owned());
             return match is_placed.then_some(redis_path).or(aof_path) {
                 Some(placed) => Err(ImportError::AmbiguousSnapshot { placed, own: own_path }),

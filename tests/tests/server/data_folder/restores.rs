@@ -154,6 +154,9 @@ fn pools_that_return_after_their_replacement_stop_the_start() {
     stop(server);
     run_in(&folder, "rm shard-*; mv volume/* .");
     assert!(try_start(&folder, &options).is_none());
+    let server = start(&folder, &[&options[..], &["--accept-damage", "yes"]].concat());
+    assert_eq!([call(&server, "GET source"), call(&server, "SAVE")], ["later", "OK"]);
+    assert!(!files_in(folder.path(), "-unloaded-").is_empty());
 }
 
 #[test]
