@@ -545,7 +545,9 @@ impl Core {
         let redirect = match lacks_lease && keys.is_empty() {
             true => SlotRedirect::ClusterDown,
             false => self.redirect_for_keys(spec, &keys, session.slot_check).or_else(|| {
-                (is_exec && writes && session.access.began_when_down)
+                // A script waits for a promotion too, instead of running as read-only.
+                let waits = spec.group == CommandGroup::Scripting && self.is_promotion_pending();
+                ((is_exec && writes || waits) && session.access.began_when_down)
                     .then_some(SlotRedirect::ReadOnly)
             })?,
         };

@@ -139,6 +139,15 @@ impl Core {
         self.is_check_outdated(meta).then(|| self.fan_out_denial_reply(conn, index, now))?
     }
 
+    /// The error reply for a client's write that has waited for its locks until the node has lost
+    /// its lease, so that a revocation may have replied.
+    pub(crate) fn recheck_lease(&self, conn: ConnId, now: TurnTime) -> Option<Vec<u8>> {
+        let ((view, _), session) = (self.cluster()?, self.sessions.get(conn)?);
+        let is_lost = view.topology.may_serve_keys(view.me) && !self.has_user_lease(now);
+        (is_lost && self.may_have_revoked(session, now.mono_us))
+            .then(|| encode_error("CLUSTERDOWN The cluster is down"))
+    }
+
     /// The error reply for a blocked command that may no longer run. The server's role may have
     /// changed too.
     pub(crate) fn recheck_command(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {

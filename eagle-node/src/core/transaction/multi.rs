@@ -40,7 +40,7 @@ use crate::{
         Core,
         blocked::pause_state::may_replicate,
         call::NodeHandler,
-        connection::{CloseState, Session, StopReason, replies::MuteMode},
+        connection::{CloseState, Session, StopReason, replies::MuteMode, state::UserState},
         dispatch::{
             context::DispatchFlow,
             paths::{TransactionPath, choose_path},
@@ -50,6 +50,7 @@ use crate::{
         metrics::{call_times::CallTimer, errors::EXEC_ABORTED},
         moves::steering,
         order,
+        rpc::merge::encode_error,
         transaction::{
             coordinator::{TransactionState, TransactionWork, flush, linked},
             fan_out::{FanOut, FanOutKind},
@@ -451,13 +452,13 @@ impl Core {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         locks.library_pin = None;
         let (conn, is_open) = (fan_out.conn, self.sessions.is_open(fan_out.conn));
+        let lease_error = locks.meta.spec.writes().then(|| self.recheck_lease(conn, now)).flatten();
         let Some(mut session) = self.sessions.take(conn) else {
             return self.release_locks(&locks, conn);
         };
         let mut reply = Vec::new();
         let is_exec = session.transaction.as_ref().is_none_or(|multi| multi.is_exec());
-        let error_reply =
-            locks.error_reply.take().filter(|_| error_prevents_exec(&locks, &session));
+        let error_reply = take_start_error(&mut locks, &session).or(lease_error);
         let is_aborted = locks.is_watch_dirty && is_exec || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
         let replicated = if locks.is_redirect { self.batch_with_deletions() } else { 0 };
@@ -632,14 +633,16 @@ fn abort_reply(error: Option<Vec<u8>>, is_wrapped: bool, protocol: Protocol) -> 
     reply
 }
 
-/// Whether an error from taking the locks refuses the whole transaction.
-fn error_prevents_exec(locks: &LockedKeys, session: &Session) -> bool {
-    locks.is_redirect
+/// The error, if any, that refuses the whole transaction once it has its locks.
+fn take_start_error(locks: &mut LockedKeys, session: &Session) -> Option<Vec<u8>> {
+    // A script that restarts has released its locks, and would see the writes since then.
+    if session.access.user_state == UserState::Closing {
+        return Some(encode_error("NOPERM The user has changed, so this client must reconnect"));
+    }
+    let prevents_exec = locks.is_redirect
         || locks.is_refused_as_busy
-        || session
-            .transaction
-            .as_ref()
-            .is_some_and(|transaction| transaction.contents.is_certain_write())
+        || session.transaction.as_ref().is_some_and(|it| it.contents.is_certain_write());
+    locks.error_reply.take().filter(|_| prevents_exec)
 }
 
 /// Removes a session's transaction, applies a changed ACL, and shows its `EXEC` to `MONITOR`.

@@ -477,7 +477,10 @@ impl Core {
             command,
             start_us: now.mono_us,
             start_unix_ms: now.unix,
-            started_on_primary: self.config.replica.is_primary() || session.started_on_primary(),
+            started_on_primary: match session.is_executing_exec_queue() {
+                true => session.started_on_primary(),
+                false => self.config.replica.is_primary(),
+            },
             started_during_freeze: has_frozen_slots(self),
             lacks_replicas: self.script_lacks_replicas(session),
             busy_guard: None,

@@ -16,7 +16,7 @@ use eagle_shard::{
 
 use crate::{
     core::{Core, call::NodeHandler, connection::Session, transaction::script_cache::ScriptSource},
-    engine::admission::NO_REPLICAS,
+    engine::admission::{NO_REPLICAS, READ_ONLY_REPLICA},
     script::{ScriptFlags, parse_shebang_flags},
     table,
 };
@@ -73,6 +73,12 @@ impl Core {
         }
         if spec.writes() && session.access.began_when_down {
             return Some(WRITE_WHEN_DOWN);
+        }
+        // The replica may have missed the revocation of the script's user.
+        let replica = &self.config.replica;
+        let is_promoted = !script.started_on_primary && replica.is_primary();
+        if spec.writes() && is_promoted && replica.is_read_only && !session.is_internal() {
+            return Some(READ_ONLY_REPLICA);
         }
         let is_stale = self.engine.refuses_stale_data()
             && !spec.flags.contains(CommandFlags::STALE)

@@ -121,6 +121,22 @@ fn a_primary_that_serves_only_reads_lets_no_script_write() {
 }
 
 #[test]
+fn a_script_that_has_begun_on_a_replica_does_not_write_after_a_promotion() {
+    // That replica may have missed the revocation of its user.
+    const SCRIPT: &str = "EVAL redis.call('PUBLISH','begun',1)repeat\t\
+        until(redis.call('INFO','replication'):find('role:master'))\
+        return(redis.call('SET',KEYS[1],1)) 1 key";
+    let patient = ["--busy-reply-threshold", "3600000"];
+    let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &patient].concat());
+    let replica = (group.wait_for_replicas(2) + 1) % 3;
+    let mut client = send(&group, replica, SCRIPT);
+    group.wait_for_reply(replica, "INFO commandstats", "cmdstat_publish:");
+    group.wait_for_reply(replica, "CLUSTER FAILOVER", "OK");
+    let reply = client.reply().map(|reply| show(&reply));
+    assert!(reply.as_ref().is_some_and(|it| it.starts_with("READONLY")), "{reply:?}");
+}
+
+#[test]
 fn a_proposal_is_checked_again_if_the_users_have_changed() {
     // A node misses the change. It proposes `CLUSTER FORGET` without confirmed users.
     for (change, is_permitted) in [("ACL DELUSER ops", false), ("ACL SETUSER ops ~more", true)] {

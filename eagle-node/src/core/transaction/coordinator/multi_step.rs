@@ -234,7 +234,9 @@ impl Core {
             return self.stay_blocked(index, state);
         }
         if state.locks.error_reply.is_none() {
-            state.locks.error_reply = self.recheck_permissions(index, now);
+            let needs_lease = meta.spec.writes() && !state.is_nested;
+            state.locks.error_reply = (self.recheck_permissions(index, now))
+                .or_else(|| needs_lease.then(|| self.recheck_lease(conn, now))?);
         }
         if state.locks.error_reply.is_some() || failure.is_some() {
             let reply = state.locks.error_reply.take().unwrap_or_default();
