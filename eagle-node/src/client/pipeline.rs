@@ -373,7 +373,7 @@ impl CommandPipeline {
         let (last, bytes) = self.awaiting_replies.iter().find(|(last, _)| number <= *last)?;
         let mut requests = Vec::new();
         let mut rest = match split_args(bytes)[..] {
-            [stream_batch::REQUEST_NAME, _, requests, _] => requests,
+            [stream_batch::REQUEST_NAME, _, requests, ..] => requests,
             _ => &bytes[..],
         };
         while let Ok(Some(len @ 1..)) = frame_len(rest) {

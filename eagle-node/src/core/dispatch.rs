@@ -513,9 +513,7 @@ impl Core {
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
             let is_flush = row.is_audited && super::cluster::slot_migration::is_flush(row.spec);
-            if !(is_flush && flush_event::precedes_sync(&self.shared, session)
-                || meta.scope.is_locked() && session.repeats_command())
-            {
+            if !(is_flush && flush_event::precedes_sync(&self.shared, session)) {
                 self.metrics.stats.count_command(session, row, meta.scope.is_locked());
             }
             self.end_dispatch_timer(session, (row, args), timer, (flow, pending_before));

@@ -83,12 +83,12 @@ impl ShardEngine {
     #[inline]
     fn count_searched_write(&self, context: &RequestContext<'_>, (documents, labels): (u64, u64)) {
         let (now, shard) = (self.shard.searched_changes(), (self.id, self.cores));
-        if now.0 != documents {
-            self.shared.searched_writes.add(shard, SearchedData::Documents);
+        let (RequestContext { meta, args, .. }, counts) = (*context, &self.shared.searched_writes);
+        if now.0 != documents && !(meta.source.is_replayed() && counts.replays_separate_writes()) {
+            counts.add(shard, SearchedData::Documents);
         }
-        let RequestContext { meta, args, .. } = *context;
         if now.1 != labels || self.shard.has_used_labelled_key(meta.spec, meta.db, args) {
-            self.shared.searched_writes.add(shard, SearchedData::Series);
+            counts.add(shard, SearchedData::Series);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::{
     OnceLock,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use crate::origin::CoreId;
@@ -23,16 +23,31 @@ struct ShardCounts([AtomicU64; 2]);
 
 /// The counts of all shards.
 #[derive(Debug, Default)]
-pub(crate) struct SearchedWrites(OnceLock<Box<[ShardCounts]>>);
+pub(crate) struct SearchedWrites {
+    shards: OnceLock<Box<[ShardCounts]>>,
+    /// The last batch of the primary's stream has only separate writes, although a replica runs it
+    /// as a transaction.
+    replays_separate_writes: AtomicBool,
+}
 
 impl SearchedWrites {
     fn shards(&self, cores: u16) -> &[ShardCounts] {
-        self.0.get_or_init(|| (0..cores).map(|_| ShardCounts::default()).collect())
+        self.shards.get_or_init(|| (0..cores).map(|_| ShardCounts::default()).collect())
     }
 
     /// Counts a write on one of the node's `cores`, before its transaction ends.
     pub(crate) fn add(&self, (id, cores): (CoreId, u16), data: SearchedData) {
         self.shards(cores)[id.index()].0[data as usize].fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Records what the batch of the primary's stream that starts now consists of.
+    pub(crate) fn begin_batch(&self, has_separate_writes: bool) {
+        self.replays_separate_writes.store(has_separate_writes, Ordering::SeqCst);
+    }
+
+    /// Whether searches may see a part of the running batch.
+    pub(crate) fn replays_separate_writes(&self) -> bool {
+        self.replays_separate_writes.load(Ordering::SeqCst)
     }
 
     /// The sum of all shards.

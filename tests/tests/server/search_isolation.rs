@@ -12,12 +12,12 @@ fn connect(server: &ServerProcess) -> Connection {
 
 /// Repeats a query while another client sends the pipelines of `write`. Returns its replies.
 fn query_beside(
-    server: &ServerProcess,
+    (primary, server): (&ServerProcess, &ServerProcess),
     (query, count): (&str, usize),
     write: impl Fn(usize) -> String + Sync,
 ) -> Vec<String> {
     let (running, ended) = mpsc::channel::<()>();
-    let (write, mut writer) = (&write, connect(server));
+    let (write, mut writer) = (&write, connect(primary));
     thread::scope(|scope| {
         scope.spawn(move || {
             let is_running = |_: &usize| ended.try_recv() == Err(mpsc::TryRecvError::Empty);
@@ -42,7 +42,7 @@ fn an_aggregation_sees_whole_transactions() {
         assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");
         client
             .text(&format!("EVAL for\ti=1,{accounts}\tdo\tredis.call('HSET','a:'..i,'n',1)end 0"));
-        let replies = query_beside(&server, (QUERY, count), |nth| {
+        let replies = query_beside((&server, &server), (QUERY, count), |nth| {
             let (from, to) = (1 + nth % accounts, 1 + nth * 7919 % accounts);
             match nth % 3 {
                 0 => format!("RENAME a:{from} a:moved;RENAME a:moved a:{from}"),
@@ -63,7 +63,7 @@ fn a_query_by_labels_sees_a_whole_write_to_several_series() {
     for key in keys {
         assert_eq!(client.text(&format!("TS.ADD {key} 0 0 LABELS kind test")), "0");
     }
-    let replies = query_beside(&server, ("TS.MGET FILTER kind=test", 400), |nth| {
+    let replies = query_beside((&server, &server), ("TS.MGET FILTER kind=test", 400), |nth| {
         format!("TS.MADD {}", keys.map(|key| format!("{key} {nth} {nth}")).join(" "))
     });
     for reply in replies {
@@ -78,8 +78,29 @@ fn a_search_beside_other_writes_locks_nothing() {
     let server = ServerProcess::eagledb(&["--shards", "4"]);
     let mut client = connect(&server);
     assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");
-    query_beside(&server, ("FT.SEARCH i *", 200), |nth| {
+    query_beside((&server, &server), ("FT.SEARCH i *", 200), |nth| {
         format!("HSET a:{} n 1;DEL a:{};MULTI;INCR b;INCR c;EXEC", nth % 9, nth % 7)
     });
     assert_eq!(info_field(&client.text("INFO stats"), "locked_searches"), "0");
+}
+
+#[test]
+fn a_search_on_a_replica_locks_only_beside_the_transactions_of_its_primary() {
+    // A replica runs each batch of separate writes as a transaction too.
+    const QUERY: &str = "FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n AS sum";
+    let primary = ServerProcess::eagledb(&["--shards", "4"]);
+    let source = format!("127.0.0.1 {}", primary.address().port());
+    let replica = ServerProcess::eagledb(&["--shards", "3", "--replicaof", &source]);
+    let mut client = connect(&primary);
+    assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");
+    client.text("EVAL for\ti=0,4999\tdo\tredis.call('HSET','a:'..i,'n',1)end 0");
+    assert_eq!(client.text("WAIT 1 0"), "1");
+    query_beside((&primary, &replica), (QUERY, 20), |nth| format!("HSET a:{} n 1", nth % 5000));
+    assert_eq!(info_field(&connect(&replica).text("INFO stats"), "locked_searches"), "0");
+
+    let replies = query_beside((&primary, &replica), (QUERY, 40), |nth| {
+        let (from, to) = (nth % 5000, nth * 7919 % 5000);
+        format!("MULTI;HINCRBY a:{from} n -7;HINCRBY a:{to} n 7;EXEC;HSET b n 1")
+    });
+    assert_eq!(replies.iter().find(|reply| !reply.ends_with("sum 5000")), None);
 }

@@ -2,34 +2,37 @@
 //!
 //! A search reads the shards at different times, and a long one in several steps. Each shard counts
 //! the transactions that change what searches find ([`crate::shared::searched_writes`]). If that
-//! count changes during a search, the search runs again as a transaction that reads all keys. So
+//! count changes during a search, the search runs again with all keys locked for reading. So
 //! writers only wait for a search that would otherwise be wrong.
+//!
+//! The count alone decides, and the locks only keep it from changing. So a search may unlock at any
+//! time, and does when it has to wait for memory or for its index.
 //!
 //! A transaction that the count misses had locked all its keys before the search began, and each
 //! step of a search waits for such locks.
 
-use eagle_resp::OwnedArgs;
 use eagle_shard::spec::{CommandSpec, SearchKind};
 
 use crate::{
-    core::{Core, transaction::key_analysis::KeyScope},
+    core::{Core, locks::LockedKeys},
     engine::request::RequestContext,
-    origin::{ConnId, TurnTime},
+    origin::TurnTime,
     shared::searched_writes::SearchedData,
-    table,
 };
 
 /// For how long after a conflict the searches of that index lock at once, in microseconds. Beside
 /// steady transactions, each would otherwise run twice.
 const LOCKING_US: u64 = 100_000;
 
-/// What a search reads. It includes the version of the definitions, because a search must not lock
-/// while it waits for an index to be built.
+/// For how long a search keeps its locks while shards update their indexes, in microseconds. That
+/// is enough to remove expired documents, but not to build an index.
+const INDEXING_US_MAX: u64 = 5_000;
+
+/// What a search reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SearchedIndex {
     data: SearchedData,
     name_hash: u64,
-    catalog_version: u64,
 }
 
 /// The last conflict of a core's searches.
@@ -39,7 +42,7 @@ pub(crate) struct RecentConflict {
     until_us: u64,
 }
 
-/// The check of one search without locks.
+/// The check of one attempt of a search.
 #[derive(Debug)]
 pub(super) struct IsolationCheck {
     index: SearchedIndex,
@@ -63,9 +66,8 @@ impl IsolationCheck {
             _ => (SearchedData::Documents, context.args.get(1)?),
         };
         let name_hash = core.hash_key(name).hashed.hash.raw();
-        let catalog_version = core.engine.shard.catalog().version();
         Some(Self {
-            index: SearchedIndex { data, name_hash, catalog_version },
+            index: SearchedIndex { data, name_hash },
             count: core.shared.searched_writes.count(core.cores, data),
             steps: 0,
             has_conflict: false,
@@ -76,6 +78,11 @@ impl IsolationCheck {
     pub(super) fn expects_conflict(&self, core: &Core, now: TurnTime) -> bool {
         let recent = core.ongoing.search_conflict;
         recent.is_some_and(|it| it.index == self.index && now.mono_us < it.until_us)
+    }
+
+    /// Starts the check again, before the first request.
+    pub(super) fn restart(&mut self, core: &Core) {
+        self.count = core.shared.searched_writes.count(core.cores, self.index.data);
     }
 
     /// Checks the search after a round of so many requests. A single one is atomic.
@@ -90,18 +97,26 @@ impl IsolationCheck {
     }
 }
 
-/// Runs a search again with all keys locked. It is counted and monitored only once.
-pub(crate) fn repeat_with_locks(
-    core: &mut Core,
-    (conn, reply_slot): (ConnId, u32),
-    (spec, args): (&'static CommandSpec, &OwnedArgs),
-    now: TurnTime,
-) {
-    core.update_session(conn, |core, session| {
-        session.replies.restore_mute_of(reply_slot);
-        session.replies.fill_slot(reply_slot, &[], None);
-        let (row, locks) = (table::row(spec), (KeyScope::All, false));
-        core.run_as_transaction(session, row, args.as_args(), locks, now);
-        session.transaction.iter_mut().for_each(|transaction| transaction.is_repeat = true);
-    });
+/// The locks of a search.
+#[derive(Debug)]
+pub(super) struct SearchLocks {
+    pub(super) keys: LockedKeys,
+    /// They have all been granted.
+    pub(super) are_held: bool,
+    /// Since when it has waited for its index, in monotonic microseconds.
+    indexing_since_us: Option<u64>,
+}
+
+impl SearchLocks {
+    /// Locks on all keys, which have not been requested yet.
+    pub(super) fn new(spec: &'static CommandSpec, cores: u16) -> Self {
+        Self { keys: LockedKeys::all_keys(spec, cores), are_held: false, indexing_since_us: None }
+    }
+
+    /// Whether to unlock after a round, in which a shard may have been busy with its index.
+    pub(super) fn has_waited_too_long(&mut self, is_indexing: bool, now: TurnTime) -> bool {
+        self.indexing_since_us =
+            self.indexing_since_us.or(Some(now.mono_us)).filter(|_| is_indexing);
+        self.indexing_since_us.is_some_and(|since| now.mono_us >= since + INDEXING_US_MAX)
+    }
 }

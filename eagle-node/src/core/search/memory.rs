@@ -33,7 +33,7 @@ pub(super) struct SearchReservation {
     /// When the search started, and since when it has waited, in monotonic microseconds.
     start_us: u64,
     waits_since_us: Option<u64>,
-    /// It holds no locks that the search with the overdraft might wait for.
+    /// It keeps no locks that the search with the overdraft might wait for.
     may_wait: bool,
 }
 

@@ -42,7 +42,7 @@ use eagle_shard::{
 
 use self::{
     consistency::{ConsistencyCheck, SearchAttempts},
-    isolation::IsolationCheck,
+    isolation::{IsolationCheck, SearchLocks},
     memory::{SearchAdmission, SearchReservation},
     remote::{CoreSelector, decode_shard_responses, encode_shard_responses, node_states},
 };
@@ -56,10 +56,7 @@ use crate::{
         jobs::{BackgroundJob, JobTask, NodeRequests},
         rpc::merge::{encode_error, reply_bulk},
         search::remote::NodeState,
-        transaction::{
-            fan_out::{FanOut, FanOutFailure, FanOutKind},
-            key_analysis::KeyScope,
-        },
+        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind},
     },
     engine::request::{
         PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, RequestScope, SearchPart,
@@ -100,12 +97,13 @@ pub(crate) struct SearchFanOut {
     start_us: u64,
     /// The memory reserved for the search coordinator.
     memory: Option<SearchReservation>,
-    /// The next requests, while it waits for memory.
+    /// The next requests, while it waits for memory or locks.
     deferred: Option<SearchRound>,
     /// In a cluster, the check that this attempt is complete.
     check: Option<ConsistencyCheck>,
     /// The check that it has met no transaction, if it could lock all its shards.
     isolation: Option<IsolationCheck>,
+    locks: Option<SearchLocks>,
     /// While it waits for its next attempt: the attempts so far, and the client's memory counter.
     retry: Option<(SearchAttempts, MemoryCounter)>,
 }
@@ -163,7 +161,7 @@ impl SearchFanOut {
     }
 
     /// Passes the responses of a round to the coordinator, if this node has it.
-    fn handle_round(&mut self, core: &mut Core, now: TurnTime) -> SearchStep {
+    fn handle_round(&mut self, core: &mut Core, index: u32, now: TurnTime) -> SearchStep {
         let parts = &self.parts;
         let Some(coordinator) = &mut self.coordinator else {
             core.update_cluster_view(now);
@@ -185,15 +183,32 @@ impl SearchFanOut {
         }
         let responses = decode_shard_responses(&self.targets, parts);
         coordinator.set_duration(now.mono_us.saturating_sub(self.start_us));
-        coordinator.handle_responses(&mut core.engine.shard, &responses, now.unix)
+        let step = coordinator.handle_responses(&mut core.engine.shard, &responses, now.unix);
+        let is_indexing = coordinator.is_building();
+        if self.locks.as_mut().is_some_and(|locks| locks.has_waited_too_long(is_indexing, now)) {
+            self.unlock(core, index);
+        }
+        step
+    }
+
+    fn unlock(&mut self, core: &mut Core, index: u32) {
+        if let Some(locks) = self.locks.take() {
+            core.release_locks(&locks.keys, core.ongoing.fan_outs[index as usize].conn);
+        }
     }
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
     fn end_attempt(mut self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
-        if let Some(isolation) = self.isolation.take_if(|isolation| isolation.has_conflict) {
+        self.unlock(core, index);
+        let abandoned = self.coordinator.as_ref().filter(|coordinator| coordinator.is_abandoned());
+        if let Some(coordinator) = abandoned
+            && let Some(isolation) = self.isolation.take_if(|isolation| isolation.has_conflict)
+        {
             core.ongoing.search_conflict = Some(isolation.into_conflict(now));
-            core.repeat_fan_out(index);
-            return core.cancel_shard_searches(self, now);
+            // If it lost its overdraft, it would have to unlock again.
+            let (client, memory) = (coordinator.client_memory().clone(), self.memory.take());
+            core.cancel_shard_searches(self, now);
+            return Self::repeat(core, index, (None, client), memory, now);
         }
         let FanOut { conn, meta, ref args, .. } = core.ongoing.fan_outs[index as usize];
         let session = core.sessions.get(conn);
@@ -226,7 +241,8 @@ impl SearchFanOut {
     fn repeat(
         core: &mut Core,
         index: u32,
-        (attempts, client): (SearchAttempts, MemoryCounter),
+        (attempts, client): (Option<SearchAttempts>, MemoryCounter),
+        memory: Option<SearchReservation>,
         now: TurnTime,
     ) {
         core.update_cluster_view(now);
@@ -234,8 +250,12 @@ impl SearchFanOut {
         let CommandRoute::Search(kind) = meta.spec.route else { unreachable!("it is a search") };
         let (meta, args) = (*meta, args.as_args());
         let context = meta.with_args(args, now);
-        match Self::start(core, (kind, &context), (&client, false), Some(attempts)) {
-            Ok((search, requests)) => core.begin_round(index, search, requests, now),
+        match Self::start(core, (kind, &context), (&client, false), attempts) {
+            Ok((mut search, requests)) => {
+                search.memory = memory.or(search.memory);
+                core.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
+                core.send_first_requests(index, requests, now);
+            }
             Err(reply) => {
                 core.end_search(index, Self::default(), reply, now);
             }
@@ -276,15 +296,51 @@ impl Core {
             Ok(started) => started,
             Err(reply) => return session.reply(|out| out.out.extend_from_slice(&reply)),
         };
-        if search.isolation.as_ref().is_some_and(|it| it.expects_conflict(self, context.now)) {
-            let (row, locks) = (table::row(context.meta.spec), (KeyScope::All, false));
-            return self.run_as_transaction(session, row, context.args, locks, context.now);
-        }
-        let plan = FanOutKind::Search(search);
         // `true`: the session runs nothing else until the reply.
-        let fan_out = self.begin_fan_out(session, &context, plan, 0, true);
-        self.send_search_requests(fan_out, requests, context.now);
+        let fan_out = self.begin_fan_out(session, &context, FanOutKind::Search(search), 0, true);
+        self.send_first_requests(fan_out, requests, context.now);
         DispatchFlow::Stop
+    }
+
+    /// Sends the first requests of an attempt. After a conflict, it locks all keys before.
+    fn send_first_requests(&mut self, index: u32, requests: SearchRound, now: TurnTime) {
+        let FanOut { meta, kind: FanOutKind::Search(search), .. } =
+            &self.ongoing.fan_outs[index as usize]
+        else {
+            unreachable!("it is a search")
+        };
+        if !search.isolation.as_ref().is_some_and(|it| it.expects_conflict(self, now)) {
+            return self.send_search_requests(index, requests, now);
+        }
+        let locks = SearchLocks::new(meta.spec, self.cores);
+        self.metrics.stats.locked_searches += 1;
+        let mut search = self.take_search(index);
+        (search.locks, search.deferred) = (Some(locks), Some(requests));
+        let has_ended = self.lock_for_search(index, &mut search, now);
+        debug_assert!(!has_ended, "locks are granted by messages");
+        self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
+    }
+
+    /// Continues to acquire the locks of a search. Returns true once it waits for none.
+    fn lock_for_search(&mut self, index: u32, search: &mut SearchFanOut, now: TurnTime) -> bool {
+        let Some(locks) = search.locks.as_mut().filter(|locks| !locks.are_held) else {
+            return true;
+        };
+        locks.are_held = self.acquire_locks(index, &mut locks.keys, now);
+        if locks.are_held {
+            self.ongoing.fan_outs[index as usize].responses.extend(locks.keys.error_reply.take());
+            search.isolation.iter_mut().for_each(|isolation| isolation.restart(self));
+        }
+        locks.are_held
+    }
+
+    /// Takes a search out of its fan-out, and leaves a placeholder.
+    fn take_search(&mut self, index: u32) -> Box<SearchFanOut> {
+        let kind = &mut self.ongoing.fan_outs[index as usize].kind;
+        match std::mem::replace(kind, FanOutKind::Reports) {
+            FanOutKind::Search(search) => search,
+            other => unreachable!("it is a search: {other:?}"),
+        }
     }
 
     /// Whether other nodes may have writes from after a revocation that this node does not know.
@@ -371,7 +427,8 @@ impl Core {
                 (search.other_primaries[usize::from(target.node) - 1], node_args.collect())
             })
             .collect();
-        let (responses, is_nested) = (Arc::clone(&search.responses), search.is_nested);
+        let responses = Arc::clone(&search.responses);
+        let is_locked = search.is_nested || search.locks.is_some();
         let (conn, meta) = (fan_out.conn, fan_out.meta);
         // The responses of all other nodes arrive together.
         fan_out.pending_responses =
@@ -388,8 +445,8 @@ impl Core {
             self.ongoing.jobs.push(BackgroundJob { fan_out: index, task, author: None });
         }
         // A transaction that has locked all keys must not wait for them.
-        let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunOnAnyKey };
-        let scope = if is_nested { RequestScope::Transaction } else { RequestScope::Internal };
+        let kind = if is_locked { RequestKind::RunLocked } else { RequestKind::RunOnAnyKey };
+        let scope = if is_locked { RequestScope::Transaction } else { RequestScope::Internal };
         let meta = RequestMeta { spec: &SHARD_SEARCH, first_key: None, scope, ..meta };
         let mut local: Vec<_> = (0..).zip(requests).filter(|(_, (to, _))| to.is_local()).collect();
         // As in `request_part`, this core runs its own part at once.
@@ -403,7 +460,7 @@ impl Core {
                 PeerRequest { search, ..PeerRequest::new(request_id, conn, kind, &context) };
             let link = &mut self.peers.links[usize::from(to.core)];
             link.expect_response(0);
-            if to.core != self.id.0 || is_nested {
+            if to.core != self.id.0 || is_locked {
                 link.outbox.growing().requests.push(request);
                 continue;
             }
@@ -439,12 +496,12 @@ impl Core {
 
     /// Starts the next round or replies, once all shards have responded.
     pub(crate) fn advance_search(&mut self, index: u32, now: TurnTime) {
+        let mut search = self.take_search(index);
+        if !self.lock_for_search(index, &mut search, now) {
+            self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
+            return;
+        }
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let FanOutKind::Search(mut search) =
-            std::mem::replace(&mut fan_out.kind, FanOutKind::Reports)
-        else {
-            unreachable!("the fan-out is a search")
-        };
         search.parts = std::mem::take(&mut fan_out.responses);
         fan_out.release_responses();
         let is_truncated =
@@ -465,10 +522,10 @@ impl Core {
             rejection
         } else if let Some(requests) = search.deferred.take() {
             return self.begin_round(index, search, requests, now);
-        } else if let Some(retry) = search.retry.take() {
-            return SearchFanOut::repeat(self, index, retry, now);
+        } else if let Some((attempts, client)) = search.retry.take() {
+            return SearchFanOut::repeat(self, index, (Some(attempts), client), None, now);
         } else {
-            return match search.handle_round(self, now) {
+            return match search.handle_round(self, index, now) {
                 SearchStep::Reply(reply) => search.end_attempt(self, index, reply, now),
                 SearchStep::Send(requests) => self.begin_round(index, search, requests, now),
             };
@@ -497,6 +554,7 @@ impl Core {
                 self.send_search_requests(index, requests, now);
             }
             SearchAdmission::Wait => {
+                search.unlock(self, index);
                 search.deferred = Some(requests);
                 self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
                 self.retry_command_soon(index, now);
@@ -509,10 +567,10 @@ impl Core {
 
     /// Makes this node's shards drop their state for a search that is ending.
     fn cancel_shard_searches(&mut self, mut search: SearchFanOut, now: TurnTime) {
-        let (Some(coordinator), Some(memory)) = (search.coordinator, &mut search.memory) else {
-            return;
-        };
-        memory.stop_waiting(&self.shared.command_memory);
+        let Some(coordinator) = search.coordinator else { return };
+        if let Some(memory) = &mut search.memory {
+            memory.stop_waiting(&self.shared.command_memory);
+        }
         let local = search.targets.iter().zip(&search.parts).enumerate();
         let responses =
             local.filter(|(_, (to, _))| to.is_local()).filter_map(|(request, (to, part))| {
@@ -530,7 +588,8 @@ impl Core {
     }
 
     /// Ends a search with its reply.
-    fn end_search(&mut self, index: u32, search: SearchFanOut, reply: Vec<u8>, now: TurnTime) {
+    fn end_search(&mut self, index: u32, mut search: SearchFanOut, reply: Vec<u8>, now: TurnTime) {
+        search.unlock(self, index);
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         if search.coordinator.is_some() {
             self.cancel_shard_searches(search, now);

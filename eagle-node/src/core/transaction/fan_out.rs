@@ -41,7 +41,7 @@ use crate::{
             message::RequestOutcome,
             report::{CoreReport, ReportPayload},
         },
-        search::{SearchFanOut, isolation},
+        search::SearchFanOut,
         transaction::{
             coordinator::{TransactionState, all_shards::merge_scan_parts},
             snapshot::PendingSnapshot,
@@ -224,8 +224,6 @@ pub(crate) struct FinishedFanOut {
     is_barrier: bool,
     awaits_replicas: bool,
     spec: &'static CommandSpec,
-    /// The arguments of a search that has no reply, and runs again with locks.
-    repeated: Option<Box<OwnedArgs>>,
 }
 
 impl FinishedFanOut {
@@ -255,7 +253,6 @@ impl FinishedFanOut {
             is_barrier,
             awaits_replicas,
             spec: fan_out.meta.spec,
-            repeated: None,
         }
     }
 }
@@ -584,14 +581,6 @@ impl Core {
         self.ongoing.finished_fan_outs.push(finished);
     }
 
-    /// Removes the fan-out of a search, which its session repeats at the end of the turn.
-    pub(crate) fn repeat_fan_out(&mut self, index: u32) {
-        let fan_out = self.ongoing.fan_outs.remove(index as usize);
-        let finished = FinishedFanOut::new(&fan_out, Vec::new());
-        let repeated = Some(Box::new(fan_out.args));
-        self.ongoing.finished_fan_outs.push(FinishedFanOut { repeated, ..finished });
-    }
-
     /// Removes a fan-out, and replies with an encoded error.
     pub(crate) fn refuse_fan_out(&mut self, index: u32, reply: Vec<u8>) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
@@ -600,10 +589,6 @@ impl Core {
 
     /// Passes a fan-out's reply to its session.
     pub(crate) fn deliver_fan_out_reply(&mut self, finished: FinishedFanOut, now: TurnTime) {
-        if let Some(args) = &finished.repeated {
-            let place = (finished.conn, finished.reply_slot);
-            return isolation::repeat_with_locks(self, place, (finished.spec, args), now);
-        }
         let reply_bytes = finished.reply.len() + pieces::owned_len(&finished.pieces);
         // If a slot has no keys, a tool assigns it to another node. Replicas must know that first.
         let lists_slot_keys = finished.spec.name.ends_with("keysinslot");

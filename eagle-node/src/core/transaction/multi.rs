@@ -32,7 +32,7 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     command::{DEL, args::database},
     memory::admission::WriteRefusal,
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandSpec, DatabaseAccess},
+    spec::{CommandFlags, CommandGroup, CommandSpec, DatabaseAccess},
 };
 
 use crate::{
@@ -112,8 +112,6 @@ pub(crate) struct MultiState {
     memory_error: Option<WriteRefusal>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
-    /// Its only command has run before without locks, and was counted then.
-    pub(crate) is_repeat: bool,
     /// The client sent `ASKING` before it.
     is_asking: bool,
     /// When it started running, if it has.
@@ -417,11 +415,9 @@ impl Core {
         locks.library_change = plan
             .needs(TransactionNeeds::LIBRARIES)
             .then(|| self.shared.library_guards.announce_change(self.id));
-        if matches!(row.spec.route, CommandRoute::Search(_)) {
-            self.metrics.stats.locked_searches += 1;
-        } else if plan.scope() == KeyScope::All && self.cores > 1 {
-            self.metrics.stats.all_shards_locks += u64::from(!transaction.is_stream_batch());
-        }
+        self.metrics.stats.all_shards_locks += u64::from(
+            plan.scope() == KeyScope::All && self.cores > 1 && !transaction.is_stream_batch(),
+        );
         self.check_slot_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
             // It must still be started by a message, because the session is in use now.

@@ -88,6 +88,8 @@ pub struct SearchCoordinator {
     is_abandoned: bool,
     /// The same, but it still waits for its index to be built.
     is_outdated: bool,
+    /// In the last round, a shard has worked on its indexes instead of the search.
+    is_building: bool,
     rounds: usize,
     /// How often the search was repeated to fill its page.
     repeats: usize,
@@ -157,6 +159,7 @@ impl SearchCoordinator {
             has_sent_last_round: false,
             is_abandoned: false,
             is_outdated: false,
+            is_building: false,
             rounds: 0,
             repeats: 0,
             fetched: FetchedDocuments::default(),
@@ -315,9 +318,22 @@ impl SearchCoordinator {
         self.is_abandoned = true;
     }
 
-    /// The same as soon as its index is built, so that a repeat need not wait for that.
+    /// The same as soon as its index is built, so that a repeat need not wait for that. If it times
+    /// out first, it replies as usual.
     pub fn abandon_once_built(&mut self) {
         self.is_outdated = true;
+    }
+
+    /// Whether it has been given up.
+    #[must_use]
+    pub fn is_abandoned(&self) -> bool {
+        self.is_abandoned
+    }
+
+    /// Whether a shard has worked on its indexes instead of the search in the last round.
+    #[must_use]
+    pub fn is_building(&self) -> bool {
+        self.is_building
     }
 
     /// The approximate memory of the results so far, in bytes.
@@ -401,13 +417,13 @@ impl SearchCoordinator {
         now: UnixMs,
     ) -> SearchStep {
         let (mut next, requests) = (Vec::new(), std::mem::take(&mut self.requests));
-        let mut is_building = false;
+        self.is_building = false;
         for ReceivedResponse { request: at, shard: from, response } in responses.iter().copied() {
             match ShardResponse::read(response) {
                 ShardResponse::Error(error) if requests[at].1.is_unknown_to_peer(&error) => {}
                 ShardResponse::Error(error) => return self.reply_error(error),
                 ShardResponse::Retry => {
-                    is_building = true;
+                    self.is_building = true;
                     next.push((from, requests[at].1.clone()));
                 }
                 ShardResponse::Partial(mut wire) => {
@@ -454,7 +470,7 @@ impl SearchCoordinator {
                 },
             }
         }
-        self.next_step(shard, next, is_building, now)
+        self.next_step(shard, next, now)
     }
 
     /// Handles the response of a cursor's shard: replies with its rows, or starts to fetch them.
@@ -476,7 +492,7 @@ impl SearchCoordinator {
         };
         let rows = RowFetch::new(search, references, count, shard.search.memory.limit);
         self.state = CommandState::CursorFetch(cursor, Box::new(rows));
-        self.next_step(shard, Vec::new(), false, now)
+        self.next_step(shard, Vec::new(), now)
     }
 
     /// The reply of `FT.CURSOR READ`, with the cursor if that has more rows.
@@ -486,14 +502,8 @@ impl SearchCoordinator {
     }
 
     /// Decides what follows a round. `next` continues the shards that are not finished.
-    fn next_step(
-        &mut self,
-        shard: &mut Shard,
-        mut next: SearchRound,
-        is_building: bool,
-        now: UnixMs,
-    ) -> SearchStep {
-        self.is_abandoned |= self.is_outdated && !is_building;
+    fn next_step(&mut self, shard: &mut Shard, mut next: SearchRound, now: UnixMs) -> SearchStep {
+        self.is_abandoned |= self.is_outdated && !self.is_building && !self.timed_out;
         if self.is_abandoned {
             let last = match &mut self.state {
                 CommandState::Search(search) => search.last_requests(&next),
@@ -508,7 +518,7 @@ impl SearchCoordinator {
         if let Some(error) = self.check_failure(shard) {
             return self.reply_error(error);
         }
-        if let Some(step) = self.check_timeout(&mut next, is_building, now) {
+        if let Some(step) = self.check_timeout(&mut next, now) {
             return step;
         }
         if !next.is_empty() {
@@ -551,15 +561,10 @@ impl SearchCoordinator {
     }
 
     /// On timeout, requests the final results of the unfinished shards, or fails the search.
-    fn check_timeout(
-        &mut self,
-        next: &mut SearchRound,
-        is_building: bool,
-        now: UnixMs,
-    ) -> Option<SearchStep> {
+    fn check_timeout(&mut self, next: &mut SearchRound, now: UnixMs) -> Option<SearchStep> {
         let CommandState::Search(search) = &mut self.state else { return None };
         let SearchRequest { timeout_ms, has_timeout, fails_on_timeout, .. } = *search.request;
-        if is_building && !has_timeout {
+        if self.is_building && !has_timeout {
             self.timeout_start = now;
         }
         let is_expired = timeout_ms > 0 && now.0.saturating_sub(self.timeout_start.0) > timeout_ms;

@@ -92,11 +92,6 @@ impl Session {
         }
     }
 
-    /// Whether its transaction repeats a command that was counted already.
-    pub(crate) fn repeats_command(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.is_repeat)
-    }
-
     /// Whether it is running a transaction or script, which must run to completion.
     #[inline]
     pub(crate) fn is_in_transaction(&self) -> bool {

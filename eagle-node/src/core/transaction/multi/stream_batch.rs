@@ -8,7 +8,8 @@
 //!
 //! It runs like an `EXEC`, but nothing is queued: the encoded requests are one argument. Each gets
 //! its own reply, and the last reply waits for the commit. `count` is their number if all are known
-//! commands with keys, and otherwise 0. A further argument may list [parts](super::stream_parts).
+//! commands with keys, and otherwise 0. The next argument lists [parts](super::stream_parts).
+//! The last is 1 if each command was a separate write to one key on the primary.
 //!
 //! A batch that is refused has changed nothing. It gets one error, and its connection closes, so
 //! that no later batch runs.
@@ -55,12 +56,14 @@ const COMMANDS_PER_CORE_MIN: u64 = 4;
 const UNPARSED_BYTES_MAX: usize = 2 << 20;
 
 /// Turns encoded requests into one `#batch`.
-pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize, parts: &PartList) {
+pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize, parts: &PartList, is_separate: bool) {
     let (digits, len) = (count.checked_ilog10().unwrap_or(0) + 1, requests.len());
-    let header = format!("*4\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
+    let header = format!("*5\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
     requests.splice(..0, header.into_bytes());
     requests.extend_from_slice(b"\r\n");
-    Reply::new(requests, Protocol::Resp2).bulk(&parts.encode());
+    let mut rest = Reply::new(requests, Protocol::Resp2);
+    rest.bulk(&parts.encode());
+    rest.bulk(if is_separate { b"1" } else { b"0" });
 }
 
 /// Starts a batch.
@@ -70,7 +73,7 @@ pub(crate) fn start(
     args: Args<'_>,
     now: TurnTime,
 ) -> DispatchFlow {
-    if !(3..=4).contains(&args.len()) || session.transaction.is_some() {
+    if args.len() != 5 || session.transaction.is_some() {
         return refuse(session, b"ERR A batch is malformed");
     }
     if session.replies.has_pending() {
@@ -80,6 +83,7 @@ pub(crate) fn start(
     if core.ongoing.pause.mode().is_some() && core.waits_for_pause(session, DEL) {
         return DispatchFlow::Wait;
     }
+    core.shared.searched_writes.begin_batch(args[4] == *b"1");
     let (count, requests) = (number::parse_u64(&args[1]).unwrap_or(0), &args[2]);
     let mut batch = MultiState::new(TransactionKind::StreamBatch, KeyScope::Declared);
     // It has a commit of its own, because the link has chosen its size.
@@ -98,7 +102,7 @@ pub(crate) fn start(
             HoldOutcome::UsesLocks => {}
         }
     }
-    batch.parts = args.get(3).map(PartList::decode).unwrap_or_default();
+    batch.parts = PartList::decode(&args[3]);
     if should_lock_all_shards(core, session, count, requests.len()) {
         batch.contents.add_unparsed_writes(args);
     } else if let Err(line) = find_keys(core, session, &mut batch) {
