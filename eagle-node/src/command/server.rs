@@ -27,8 +27,10 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("time", NodeHandler::Local(time)),
 ];
 
-fn time(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let unix_us = call.now.unix_us();
+/// Scripts use this time as a unique ID, so it is not that of the turn, which many of them share.
+fn time(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+    let unix_us = core.shared().wall_clock.map_or(call.now.unix_us(), |read| read());
+    let unix_us = call.session.time_reply(unix_us, call.now);
     call.reply.array(2);
     call.reply.bulk_integer((unix_us / 1_000_000) as i64);
     call.reply.bulk_integer((unix_us % 1_000_000) as i64);

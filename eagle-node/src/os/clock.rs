@@ -69,7 +69,7 @@ fn read_clock_ns(clock: libc::clockid_t) -> u64 {
 }
 
 /// Microseconds since 1970.
-fn unix_us() -> u64 {
+pub(crate) fn unix_us() -> u64 {
     read_clock_ns(libc::CLOCK_REALTIME) / 1000
 }
 

@@ -530,6 +530,8 @@ fn fiber_main(
             runner.set_calls.call::<()>((call, pcall))?;
             let mut input = first;
             while let ResumeInput::Begin(task) = input {
+                // A script whose stack was full may have ended without reading it.
+                stop_line.set(None);
                 input = yielder.suspend(runner.run(task));
             }
             Ok(())

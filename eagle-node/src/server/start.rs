@@ -421,6 +421,7 @@ pub(super) fn create_shared(
     };
     let cores = config.shards;
     let mut shared = SharedState::new(config, entropy(), now.unix.0, now.mono_us);
+    shared.wall_clock = Some(crate::os::clock::unix_us);
     shared.host = HostInfo {
         supervisor: supervisor.name(),
         io_backend: io_backend.name(),

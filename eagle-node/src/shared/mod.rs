@@ -152,6 +152,8 @@ pub struct SharedState {
     pub(crate) shards_in_memory: CachePadded<holds::AtomicCoreSet>,
     change_counts: OnceLock<Box<[ChangeCount]>>,
     pub(crate) searched_writes: searched_writes::SearchedWrites,
+    /// Reads the microseconds since 1970. A simulation has only the time of its turns.
+    pub(crate) wall_clock: Option<fn() -> u64>,
     sliced_writes: OnceLock<Box<[Arc<SlicedWrites>]>>,
     /// The shards that cannot serve their blocked clients yet.
     pub(crate) delayed_shards: holds::waiters::DelayedShards,
@@ -355,6 +357,7 @@ impl SharedState {
             shards_in_memory: CachePadded::default(),
             change_counts: OnceLock::new(),
             searched_writes: searched_writes::SearchedWrites::default(),
+            wall_clock: None,
             sliced_writes: OnceLock::new(),
             delayed_shards: holds::waiters::DelayedShards::default(),
             moves: moves::ConnectionMoves::default(),

@@ -217,3 +217,30 @@ fn no_key_expires_while_a_script_runs() {
         }
     }
 }
+
+#[test]
+fn a_call_that_waits_for_locks_runs_either_version_of_its_function_to_the_end() {
+    // Only the second version uses a key that it does not declare.
+    let versions = ["", "redis.call('INCR', 'count')"].map(|more| {
+        format!(
+            "#!lua name=lib\nredis.register_function('move', function(keys) \
+             redis.call('DECR', keys[1]) {more} return redis.call('INCR', keys[2]) end)"
+        )
+    });
+    for shards in ["1", "4"] {
+        let node = ServerProcess::eagledb(&["--shards", shards]);
+        let mut admin = RawClient::connect(node.address());
+        let mut callers = Vec::from_iter((0..8).map(|_| RawClient::connect(node.address())));
+        admin.call(&["FUNCTION", "LOAD", &versions[0]]);
+        for round in 1..=100 {
+            admin.send(&["FUNCTION", "LOAD", "REPLACE", &versions[round % 2]].map(str::as_bytes));
+            for caller in &mut callers {
+                caller.write(&b"FCALL move 2 from to\r\n".repeat(4)).expect("it reads");
+            }
+            assert_eq!(admin.reply().expect("a reply"), RespValue::Bulk(b"lib".to_vec()));
+            for reply in callers.iter_mut().flat_map(|it| [(); 4].map(|()| it.reply())) {
+                assert!(matches!(reply, Ok(RespValue::Integer(_))), "{reply:?}");
+            }
+        }
+    }
+}

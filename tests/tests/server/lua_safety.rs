@@ -375,3 +375,20 @@ fn the_lowest_index_is_not_in_the_array_part() {
         ("return select('#', ipairs({})({1, 2}, 2^31 - 1))", "Integer(0)"),
     ]);
 }
+
+#[test]
+fn a_killed_script_does_not_stop_the_next_one() {
+    // It recurses until its stack is full, so that it often cannot raise the error of its kill.
+    const RETRY: &str = "local function poll() \
+        local ok = pcall(function() if redis.call('LLEN', KEYS[1]) == 0 then poll() end end) \
+        if not ok then return poll() end end poll()";
+    let (node, mut conn) = start();
+    let mut admin = RawClient::connect(node.address());
+    for count in 1..=20 {
+        conn.send(&[b"EVAL", RETRY.as_bytes(), b"1", b"list"]);
+        wait_for(&mut admin, &["SCRIPT", "KILL"], "OK");
+        assert!(text(&conn.reply().expect("a reply")).contains("killed"));
+        let reply = conn.call(&["EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"]);
+        assert_eq!(reply, RespValue::Integer(count));
+    }
+}

@@ -140,3 +140,19 @@ fn no_other_client_changes_an_index_within_a_transaction_that_does() {
         assert_ne!(other, "OK");
     }
 }
+
+#[test]
+fn each_script_has_a_time_of_its_own() {
+    // Rate limiters store it as the member of a sorted set. One turn runs many of these scripts.
+    const SCRIPT: &str = "local first = table.concat(redis.call('TIME'), '.') \
+        redis.call('ZADD', KEYS[1], 0, first) \
+        return first == table.concat(redis.call('TIME'), '.')";
+    let node = ServerProcess::eagledb(&["--shards", "4"]);
+    let mut conn = RawClient::connect(node.address());
+    let request = format!("EVAL \"{SCRIPT}\" 1 times\r\n");
+    conn.write(request.repeat(100).as_bytes()).expect("it reads");
+    // It advances within a script only if that is interrupted.
+    let kept = (0..100).filter(|_| conn.reply().expect("a reply") == RespValue::Integer(1)).count();
+    assert!(kept > 50, "{kept}");
+    assert_eq!(conn.call(&["ZCARD", "times"]), RespValue::Integer(100));
+}

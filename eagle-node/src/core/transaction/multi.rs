@@ -116,6 +116,8 @@ pub(crate) struct MultiState {
     is_asking: bool,
     /// When it started running, if it has.
     transaction_time: Option<UnixMs>,
+    /// The turn of its last `TIME` in monotonic microseconds, and what that has replied.
+    time_reply: Option<(u64, u64)>,
     /// Measures `EXEC`, starting when the keys are locked.
     timer: Option<CallTimer>,
     /// The server was a primary when it started running.
@@ -389,13 +391,16 @@ impl Core {
         now: TurnTime,
     ) {
         let mut library_pin = None;
-        if transaction.contents.write_command.is_none()
-            && let Some(NodeHandler::Script { source, is_read_only: false }) = self.handler_of(row)
+        if let Some(NodeHandler::Script { source, is_read_only }) = self.handler_of(row)
             && source == ScriptSource::Function
         {
-            // A function that replaces it may write.
             library_pin = self.shared.library_guards.try_pin(self.id);
-            transaction.contents.write_command = library_pin.is_none().then_some(DEL);
+            if library_pin.is_none() {
+                // The function that replaces it may write, and use any key.
+                let contents = &mut transaction.contents;
+                contents.scope = KeyScope::All;
+                contents.write_command = contents.write_command.or((!is_read_only).then_some(DEL));
+            }
         }
         let plan = transaction.plan(self, session);
         self.lock_keys(session, (row, transaction), (&plan, library_pin), now);

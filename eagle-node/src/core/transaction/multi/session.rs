@@ -135,6 +135,20 @@ impl Session {
         }
     }
 
+    /// The time that `TIME` replies, given that of the clock. Within a transaction or script, it
+    /// only advances with the turns, for the sake of scripts that wait for it.
+    pub(crate) fn time_reply(&mut self, unix_us: u64, now: TurnTime) -> u64 {
+        let last = match (&mut self.transaction, &mut self.script) {
+            (Some(transaction), _) if !transaction.contents.is_single_command() => {
+                &mut transaction.time_reply
+            }
+            (_, Some(script)) => &mut script.time_reply,
+            _ => return unix_us,
+        };
+        last.take_if(|(turn_us, _)| *turn_us != now.mono_us);
+        last.get_or_insert((now.mono_us, unix_us)).1
+    }
+
     /// Suppresses the reply after that of `EXEC`, if a transaction is running.
     pub(crate) fn skip_reply_after_exec(&mut self) -> bool {
         let is_running = self.is_in_transaction();
