@@ -84,6 +84,9 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
         }
         warnings.push(problem);
     }
+    if found.last_run.pools == PoolOrigin::Replaced {
+        warnings.push("The pools are an older copy, and lack the writes since then".into());
+    }
     if has_persistence {
         functions::read(dir)?;
         index_definitions::read(dir)?;
@@ -155,9 +158,12 @@ fn missing_pools_error(
         (None, Ok(None)) => ("start empty".into(), String::new()),
         (None, Err(_)) => ("choose a file".into(), String::new()),
     };
-    let saved = rescue.zip(placed).map(|(rescue, placed)| {
+    let saved = rescue.zip(placed).filter(|(rescue, it)| rescue != it).map(|(rescue, placed)| {
         let (rescue, placed) = (rescue.display(), placed.display());
-        format!(" To load their data from '{rescue}', move '{placed}' away.")
+        format!(
+            " To load their data from '{rescue}', move '{placed}' away, and remove any \
+             'load-snapshot'."
+        )
     });
     StartError::Pools(format!(
         "The pools of the last start are missing: check 'pool-dirs' and their mounts.{} To \
@@ -205,7 +211,7 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);
     let may_fill_pools = is_empty
         && last_run.end == RunEnd::Stopped
-        && last_run.pools != PoolOrigin::Replaced
+        && !last_run.pools.contradicts_record()
         && !config.cluster.has_control_plane();
     // Redis would load its AOF, for which the pools stand.
     let ignores_snapshot = config.appendonly == Some(true) && config.import.snapshot.is_empty();

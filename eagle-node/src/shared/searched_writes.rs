@@ -1,8 +1,8 @@
 //! Counts the writes of transactions to data that searches read, for `core::search::isolation`.
 
 use std::sync::{
-    OnceLock,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+    Arc, OnceLock,
+    atomic::{AtomicU64, Ordering},
 };
 
 use crate::origin::CoreId;
@@ -25,9 +25,8 @@ struct ShardCounts([AtomicU64; 2]);
 #[derive(Debug, Default)]
 pub(crate) struct SearchedWrites {
     shards: OnceLock<Box<[ShardCounts]>>,
-    /// The last batch of the primary's stream has only separate writes, although a replica runs it
-    /// as a transaction.
-    replays_separate_writes: AtomicBool,
+    /// A running batch of the primary's stream has a clone if it consists of separate writes.
+    separate_writes: Arc<()>,
 }
 
 impl SearchedWrites {
@@ -40,14 +39,14 @@ impl SearchedWrites {
         self.shards(cores)[id.index()].0[data as usize].fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Records what the batch of the primary's stream that starts now consists of.
-    pub(crate) fn begin_batch(&self, has_separate_writes: bool) {
-        self.replays_separate_writes.store(has_separate_writes, Ordering::SeqCst);
+    /// Lets searches see a part of a replayed batch, until the result is dropped.
+    pub(crate) fn begin_separate_writes(&self) -> Arc<()> {
+        Arc::clone(&self.separate_writes)
     }
 
-    /// Whether searches may see a part of the running batch.
+    /// Whether such a batch is running.
     pub(crate) fn replays_separate_writes(&self) -> bool {
-        self.replays_separate_writes.load(Ordering::SeqCst)
+        Arc::strong_count(&self.separate_writes) > 1
     }
 
     /// The sum of all shards.

@@ -104,3 +104,23 @@ fn a_search_on_a_replica_locks_only_beside_the_transactions_of_its_primary() {
     });
     assert_eq!(replies.iter().find(|reply| !reply.ends_with("sum 5000")), None);
 }
+
+#[test]
+fn a_search_on_a_replica_sees_a_whole_swap_of_databases() {
+    // The swap follows a batch of separate writes, but is no part of it.
+    const QUERY: &str = "FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n AS sum";
+    let primary = ServerProcess::eagledb(&["--shards", "4"]);
+    let source = format!("127.0.0.1 {}", primary.address().port());
+    let replica = ServerProcess::eagledb(&["--shards", "4", "--replicaof", &source]);
+    let mut client = connect(&primary);
+    assert_eq!(client.text("FT.CREATE i PREFIX 1 a: SCHEMA n NUMERIC"), "OK");
+    for n in [1, 1000] {
+        client.text(&format!("EVAL for\ti=1,50\tdo\tredis.call('HSET','a:'..i,'n',{n})end 0"));
+        assert_eq!(client.text("SWAPDB 0 1"), "OK");
+    }
+    assert_eq!(client.text("WAIT 1 0"), "1");
+    let swap = |_| "SET x 1;SWAPDB 0 1;WAIT 1 0".to_owned();
+    let replies = query_beside((&primary, &replica), (QUERY, 1000), swap);
+    let is_whole = |reply: &&String| reply.ends_with("sum 50") || reply.ends_with("sum 50000");
+    assert_eq!(replies.iter().find(|reply| !is_whole(reply)), None);
+}

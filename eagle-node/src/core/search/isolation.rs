@@ -24,9 +24,9 @@ use crate::{
 /// steady transactions, each would otherwise run twice.
 const LOCKING_US: u64 = 100_000;
 
-/// For how long a search keeps its locks while shards update their indexes, in microseconds. That
-/// is enough to remove expired documents, but not to build an index.
-const INDEXING_US_MAX: u64 = 5_000;
+/// For how long a search keeps its locks while shards update their indexes, in microseconds. Each
+/// repeat waits eight times as long, so that it also ends beside bursts of expiring documents.
+const INDEXING_US: u64 = 5_000;
 
 /// What a search reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,18 +105,25 @@ pub(super) struct SearchLocks {
     pub(super) are_held: bool,
     /// Since when it has waited for its index, in monotonic microseconds.
     indexing_since_us: Option<u64>,
+    indexing_us_max: u64,
 }
 
 impl SearchLocks {
     /// Locks on all keys, which have not been requested yet.
-    pub(super) fn new(spec: &'static CommandSpec, cores: u16) -> Self {
-        Self { keys: LockedKeys::all_keys(spec, cores), are_held: false, indexing_since_us: None }
+    pub(super) fn new(spec: &'static CommandSpec, cores: u16, repeats: u32) -> Self {
+        Self {
+            keys: LockedKeys::all_keys(spec, cores),
+            are_held: false,
+            indexing_since_us: None,
+            indexing_us_max: INDEXING_US.saturating_mul(8u64.saturating_pow(repeats)),
+        }
     }
 
     /// Whether to unlock after a round, in which a shard may have been busy with its index.
     pub(super) fn has_waited_too_long(&mut self, is_indexing: bool, now: TurnTime) -> bool {
         self.indexing_since_us =
             self.indexing_since_us.or(Some(now.mono_us)).filter(|_| is_indexing);
-        self.indexing_since_us.is_some_and(|since| now.mono_us >= since + INDEXING_US_MAX)
+        self.indexing_since_us
+            .is_some_and(|since| now.mono_us.saturating_sub(since) >= self.indexing_us_max)
     }
 }

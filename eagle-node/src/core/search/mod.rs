@@ -104,6 +104,8 @@ pub(crate) struct SearchFanOut {
     /// The check that it has met no transaction, if it could lock all its shards.
     isolation: Option<IsolationCheck>,
     locks: Option<SearchLocks>,
+    /// Its earlier attempts that have met a transaction.
+    repeats: u32,
     /// While it waits for its next attempt: the attempts so far, and the client's memory counter.
     retry: Option<(SearchAttempts, MemoryCounter)>,
 }
@@ -207,8 +209,9 @@ impl SearchFanOut {
             core.ongoing.search_conflict = Some(isolation.into_conflict(now));
             // If it lost its overdraft, it would have to unlock again.
             let (client, memory) = (coordinator.client_memory().clone(), self.memory.take());
+            let repeats = self.repeats + 1;
             core.cancel_shard_searches(self, now);
-            return Self::repeat(core, index, (None, client), memory, now);
+            return Self::repeat(core, index, (None, client), (memory, repeats), now);
         }
         let FanOut { conn, meta, ref args, .. } = core.ongoing.fan_outs[index as usize];
         let session = core.sessions.get(conn);
@@ -242,7 +245,7 @@ impl SearchFanOut {
         core: &mut Core,
         index: u32,
         (attempts, client): (Option<SearchAttempts>, MemoryCounter),
-        memory: Option<SearchReservation>,
+        (memory, repeats): (Option<SearchReservation>, u32),
         now: TurnTime,
     ) {
         core.update_cluster_view(now);
@@ -252,7 +255,7 @@ impl SearchFanOut {
         let context = meta.with_args(args, now);
         match Self::start(core, (kind, &context), (&client, false), attempts) {
             Ok((mut search, requests)) => {
-                search.memory = memory.or(search.memory);
+                (search.memory, search.repeats) = (memory.or(search.memory), repeats);
                 core.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
                 core.send_first_requests(index, requests, now);
             }
@@ -312,7 +315,7 @@ impl Core {
         if !search.isolation.as_ref().is_some_and(|it| it.expects_conflict(self, now)) {
             return self.send_search_requests(index, requests, now);
         }
-        let locks = SearchLocks::new(meta.spec, self.cores);
+        let locks = SearchLocks::new(meta.spec, self.cores, search.repeats);
         self.metrics.stats.locked_searches += 1;
         let mut search = self.take_search(index);
         (search.locks, search.deferred) = (Some(locks), Some(requests));
@@ -523,7 +526,7 @@ impl Core {
         } else if let Some(requests) = search.deferred.take() {
             return self.begin_round(index, search, requests, now);
         } else if let Some((attempts, client)) = search.retry.take() {
-            return SearchFanOut::repeat(self, index, (Some(attempts), client), None, now);
+            return SearchFanOut::repeat(self, index, (Some(attempts), client), (None, 0), now);
         } else {
             return match search.handle_round(self, index, now) {
                 SearchStep::Reply(reply) => search.end_attempt(self, index, reply, now),

@@ -112,6 +112,8 @@ pub(crate) struct MultiState {
     memory_error: Option<WriteRefusal>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
+    /// It is a batch of the primary's stream, of which searches may see a part.
+    _separate_writes: Option<std::sync::Arc<()>>,
     /// The client sent `ASKING` before it.
     is_asking: bool,
     /// When it started running, if it has.

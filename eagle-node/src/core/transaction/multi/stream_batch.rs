@@ -83,9 +83,10 @@ pub(crate) fn start(
     if core.ongoing.pause.mode().is_some() && core.waits_for_pause(session, DEL) {
         return DispatchFlow::Wait;
     }
-    core.shared.searched_writes.begin_batch(args[4] == *b"1");
     let (count, requests) = (number::parse_u64(&args[1]).unwrap_or(0), &args[2]);
     let mut batch = MultiState::new(TransactionKind::StreamBatch, KeyScope::Declared);
+    batch._separate_writes =
+        (args[4] == *b"1").then(|| core.shared.searched_writes.begin_separate_writes());
     // It has a commit of its own, because the link has chosen its size.
     (batch.requests, batch.contents.needs) = (requests.to_vec(), TransactionNeeds::OWN_COMMIT);
     if requests.len() <= sizes::UNESTIMATED_BYTES_MAX.get()
