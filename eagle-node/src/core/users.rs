@@ -241,6 +241,9 @@ pub(super) fn record_transaction_start(core: &Core, session: &mut Session, now: 
         session.access.began_with_current_user =
             core.has_user_lease(now) || !core.may_have_revoked(session, now.mono_us);
         session.access.began_when_down = core.serves_only_reads() && !session.is_internal();
+        let replica = &core.config.replica;
+        session.access.began_read_only =
+            !replica.is_primary() && replica.is_read_only && !session.is_internal();
     }
 }
 

@@ -244,3 +244,22 @@ fn a_call_that_waits_for_locks_runs_either_version_of_its_function_to_the_end() 
         }
     }
 }
+
+#[test]
+fn a_script_that_restarts_has_the_present_permissions() {
+    // Its other hash tag makes it restart. It would then read a write from after the revocation.
+    const SCRIPT: &str = "repeat until redis.call('INFO', 'commandstats'):find('cmdstat_echo') \
+        return redis.call('GET', '{a}secret')";
+    let node = ServerProcess::eagledb(&["--shards", "4", "--script-keys-share-tag", "yes"]);
+    let [mut admin, mut user] = [(); 2].map(|()| RawClient::connect(node.address()));
+    admin.call(&["ACL", "SETUSER", "eve", "on", ">pw", "~*", "+@all"]);
+    user.call(&["AUTH", "eve", "pw"]);
+    user.send(&["EVAL", SCRIPT, "1", "{b}key"].map(str::as_bytes));
+    wait_until("the script runs", || {
+        eagle_tests::cluster::text(&admin.call(&["INFO", "commandstats"])).contains("cmdstat_eval:")
+    });
+    admin.call(&["ACL", "SETUSER", "eve", "resetkeys", "~{b}*"]);
+    admin.call(&["SET", "{a}secret", "later"]);
+    admin.call(&["ECHO", "end"]);
+    assert!(error(&user.reply().expect("a reply")).contains("key"));
+}

@@ -237,6 +237,7 @@ impl Session {
                 awaits_users_since_us: None,
                 began_with_current_user: false,
                 began_when_down: false,
+                began_read_only: false,
                 auth_state: AuthState::Required,
                 login: None,
                 was_authenticated: false,

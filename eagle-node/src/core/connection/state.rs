@@ -67,6 +67,8 @@ pub(crate) struct AccessState {
     pub(crate) began_with_current_user: bool,
     /// Its node served only reads then (`cluster-allow-reads-when-down`).
     pub(crate) began_when_down: bool,
+    /// Its node was a read-only replica then.
+    pub(crate) began_read_only: bool,
     /// Whether it has logged in.
     pub(super) auth_state: AuthState,
     /// Its last `AUTH` or `RESET`.

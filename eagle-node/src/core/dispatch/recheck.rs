@@ -18,9 +18,11 @@ use crate::{
         rpc::merge::encode_error, transaction::fan_out::FanOut,
     },
     engine::request::{PeerRequest, RequestContext, RequestKind, RequestMeta, RequestScope},
-    origin::{ConnId, CoreId, TurnTime},
+    origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
     table,
 };
+
+const LEASE_LOST: &str = "CLUSTERDOWN The cluster is down";
 
 /// The newest users by their IDs. It is only filled once a request has missed a change.
 #[derive(Debug, Default)]
@@ -139,13 +141,40 @@ impl Core {
         self.is_check_outdated(meta).then(|| self.fan_out_denial_reply(conn, index, now))?
     }
 
-    /// The error reply for a client's write that has waited for its locks until the node has lost
-    /// its lease, so that a revocation may have replied.
+    /// Whether the node serves keys, but a revocation may have replied without it.
+    fn has_lost_user_lease(&self, now: TurnTime) -> bool {
+        let view = self.slot_view.as_ref().and_then(|slots| slots.view());
+        view.is_some_and(|view| view.topology.may_serve_keys(view.me)) && !self.has_user_lease(now)
+    }
+
+    /// The error reply for a client's write that has waited for its locks until then.
     pub(crate) fn recheck_lease(&self, conn: ConnId, now: TurnTime) -> Option<Vec<u8>> {
-        let ((view, _), session) = (self.cluster()?, self.sessions.get(conn)?);
-        let is_lost = view.topology.may_serve_keys(view.me) && !self.has_user_lease(now);
-        (is_lost && self.may_have_revoked(session, now.mono_us))
-            .then(|| encode_error("CLUSTERDOWN The cluster is down"))
+        let may_be_revoked = || match self.sessions.get(conn) {
+            Some(session) => self.may_have_revoked(session, now.mono_us),
+            // A command outlives its connection.
+            None => conn != NO_CLIENT && !self.shared.cluster.are_users_confirmed(now.mono_us),
+        };
+        (self.has_lost_user_lease(now) && may_be_revoked()).then(|| encode_error(LEASE_LOST))
+    }
+
+    /// Refuses such a write if it has waited on its shard, and returns whether it did.
+    pub(crate) fn refuse_without_lease(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        &RequestContext { meta, args, now, .. }: &RequestContext<'_>,
+    ) -> bool {
+        let runs = request.kind.is_single_command() || request.kind == RequestKind::RunBlocking;
+        let is_refused = runs
+            && meta.spec.writes()
+            && meta.scope == RequestScope::Command
+            && meta.user_id != AclUser::NO_ID
+            && self.has_lost_user_lease(now)
+            && !self.shared.cluster.are_users_confirmed(now.mono_us);
+        if is_refused {
+            self.refuse_request(from, request, args, (None, LEASE_LOST), None);
+        }
+        is_refused
     }
 
     /// The error reply for a blocked command that may no longer run. The server's role may have

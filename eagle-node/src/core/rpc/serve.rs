@@ -647,7 +647,8 @@ impl Core {
                 now,
             };
             if self.slot_view.is_some()
-                && self.redirect_peer_request(waiter.from, &waiter.request, context.args)
+                && (self.redirect_peer_request(waiter.from, &waiter.request, context.args)
+                    || self.refuse_without_lease(waiter.from, &waiter.request, &context))
             {
                 continue;
             }

@@ -462,6 +462,10 @@ impl Core {
         let mut reply = Vec::new();
         let is_exec = session.transaction.as_ref().is_none_or(|multi| multi.is_exec());
         let error_reply = take_start_error(&mut locks, &session).or(lease_error);
+        if error_reply.is_none() {
+            // A script that restarts reads newer data, so it needs the present permissions.
+            users::review_after_transaction(&mut session, &self.config);
+        }
         let is_aborted = locks.is_watch_dirty && is_exec || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
         let replicated = if locks.is_redirect { self.batch_with_deletions() } else { 0 };

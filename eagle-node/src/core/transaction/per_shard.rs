@@ -268,8 +268,12 @@ impl Core {
         let TransactionWork::ShardParts(batch) = &mut state.work else {
             unreachable!("it has parts")
         };
+        let needs_lease = batch.spec.writes() && !state.is_nested;
         batch.commands.retain(|command| {
-            let Some(reply) = self.recheck_permissions(*command, now) else { return true };
+            let conn = self.ongoing.fan_outs[*command as usize].conn;
+            let reply = (self.recheck_permissions(*command, now))
+                .or_else(|| needs_lease.then(|| self.recheck_lease(conn, now))?);
+            let Some(reply) = reply else { return true };
             batch.parts.retain(|part| part.fan_out != *command);
             self.refuse_fan_out(*command, reply);
             false

@@ -75,9 +75,7 @@ impl Core {
             return Some(WRITE_WHEN_DOWN);
         }
         // The replica may have missed the revocation of the script's user.
-        let replica = &self.config.replica;
-        let is_promoted = !script.started_on_primary && replica.is_primary();
-        if spec.writes() && is_promoted && replica.is_read_only && !session.is_internal() {
+        if spec.writes() && session.access.began_read_only && self.config.replica.is_primary() {
             return Some(READ_ONLY_REPLICA);
         }
         let is_stale = self.engine.refuses_stale_data()

@@ -4,6 +4,7 @@ use eagle_node::table;
 use eagle_shard::spec::CommandFlags;
 
 use super::fixture::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT, TestGroup, show, words};
+use crate::group_network::info_field;
 
 /// The administrative commands that a node runs without confirmed users.
 const EXEMPT: &str = "acl|dryrun acl|getuser acl|list acl|log acl|users bgsave client|kill \
@@ -118,6 +119,33 @@ fn a_primary_that_serves_only_reads_lets_no_script_write() {
         assert!(reasons.iter().any(|it| reply.contains(it)), "{call}: {reply}");
     }
     assert_eq!(group.call(primary, "EVAL return(redis.call('GET',KEYS[1])) 1 key"), "value");
+}
+
+#[test]
+fn a_write_that_waits_for_locks_does_not_outlast_the_lease() {
+    // A revocation may have replied meanwhile. A reader has the locks until another client's ECHO.
+    const READER: &str =
+        "EVAL_RO repeat\tuntil(redis.call('INFO','commandstats'):find('cmdstat_echo')) 3 a b c";
+    let options = ["--cluster-allow-reads-when-down", "yes", "--busy-reply-threshold", "3600000"];
+    let group = TestGroup::formed(&[&SHORT_TIMEOUT[..], &options].concat());
+    let (primary, _) = group.on_primary("SET a old");
+    let changes =
+        || info_field(&group.call(primary, "INFO"), "rdb_changes_since_last_save").to_owned();
+    let (before, _reader) = (changes(), send(&group, primary, READER));
+    group.wait_for_reply(primary, "INFO commandstats", "cmdstat_eval_ro:");
+    let writes = ["SET a 1", "MSET a 2 b 2 c 2", "RENAME a b", "EVAL redis.call('DEL','a') 1 a"];
+    let _writers = writes.map(|write| send(&group, primary, write));
+    [1, 2].into_iter().for_each(|distance| group.signal((primary + distance) % 3, "STOP"));
+    group.wait_for_reply(primary, "PUBLISH news text", "READONLY");
+    assert_refused(&group, primary, &["CONFIG SET timeout 0".into()]);
+    assert_eq!(group.call(primary, "ECHO end"), "end");
+    // This read runs after the writes. Its reply may wait for the replicas.
+    let _last = send(&group, primary, "GET a");
+    group.wait_for("the read", || {
+        let stats = group.call(primary, "INFO stats");
+        (!stats.contains("keyspace_hits:0") || changes() != before).then_some(())
+    });
+    assert_eq!(changes(), before);
 }
 
 #[test]
