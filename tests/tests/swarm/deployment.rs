@@ -558,6 +558,11 @@ impl<'a> WorldServers<'a> {
             }
         }
         self.heal()?;
+        if self.recipe.has("redis-files")
+            && self.ask(0, "GET old").is_none_or(|it| text(&it) != "1")
+        {
+            return Err("an import is lost: of the file of a Redis".into());
+        }
         let states = [
             (self.recipe.has("backup"), "eagle_backup_state", "ok"),
             (self.recipe.shape() == REPLICATED_CLUSTER, "eagle_replicas_in_sync", "1"),

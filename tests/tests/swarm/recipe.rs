@@ -119,7 +119,7 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
 /// all of a row loses the last one, unless `EAGLE_SWARM_KNOWN` is set. A release has no row here.
 const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("shards concurrent-queries", "a query sees a write, but not an earlier one to another shard"),
-    ("shards unsynced-power-loss", "each shard loses its own last writes"),
+    ("shards unsynced-power-loss flushes", "each shard loses its own last writes"),
     (
         "shards definitions-in-transactions",
         "others change libraries within an EXEC, and replicas change aliases in another order",
@@ -129,7 +129,6 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("opaque-scripts message-order", "the same"),
     ("functions message-order", "the same"),
     ("shards functions", "a pipelined FCALL finds its function before the earlier commands run"),
-    ("shards function-scopes", "a replaced function runs with the locks of the old one"),
     ("functions unsynced-power-loss", "libraries are saved apart from the data"),
     ("indexes unsynced-power-loss", "so are the definitions of indexes"),
     ("shards compaction-rules", "a linked series gets TRYAGAIN, on a replica even for good"),

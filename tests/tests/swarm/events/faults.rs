@@ -446,7 +446,7 @@ fn lose_unsynced_writes(it: &mut WorldServers<'_>) -> RuleResult {
     let expected = if it.recipe.is_cluster() { 6 - it.hosts.len() } else { 1 };
     let syncs_each_second =
         !it.recipe.has_any("sync client-durability") && !it.round.permits.contains(&DiskError);
-    if syncs_each_second && it.hosts.len() == 1 && it.rng.bool() {
+    if syncs_each_second && it.rng.bool() {
         it.sleep(&[3000]);
     } else if primaries.len() != expected
         || !primaries

@@ -225,10 +225,11 @@ fn place_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
     let Some((kept_before, lost_after)) = save(it) else { return it.excuse("SAVE") };
     it.await_burst();
     // After a crash, only other contents show that the file was replaced.
+    it.insist(0, "SET placed 1")?;
     if it.rng.bool() || it.recipe.has("other-dir") {
         it.stop(0)?;
     } else {
-        ["SET placed 1", "SAVE"].iter().try_for_each(|line| it.insist(0, line))?;
+        it.insist(0, "SAVE")?;
         it.kill(0)?;
     }
     let scripts = ["mv ../dump.rdb .", "cp ../dump.rdb .", "cp ../dump.rdb .; chown -R $(id -u) ."];
@@ -240,7 +241,8 @@ fn place_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
         change_files(it, 0, &[if keeps_pools { "rm dump.rdb" } else { restore }]);
         it.round.losses.extend((!keeps_pools).then(|| PermittedLoss { at: now(), ..loss }));
         it.start(0);
-    } else {
+    } else if it.recipe.has_any("flushes eviction") {
+        // Only empty pools may be filled.
         it.round.losses.push(loss);
     }
     Ok(())

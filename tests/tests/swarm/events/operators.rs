@@ -152,6 +152,11 @@ fn write_documents(it: &mut WorldServers<'_>) -> RuleResult {
 
 fn set_directives(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
+    set_directives_of(it, victim);
+    Ok(())
+}
+
+fn set_directives_of(it: &mut WorldServers<'_>, victim: usize) {
     let mut lines = it.draw_directives(victim);
     it.rng.shuffle(&mut lines);
     for line in lines.iter().take(6) {
@@ -159,13 +164,12 @@ fn set_directives(it: &mut WorldServers<'_>) -> RuleResult {
         it.await_burst();
         settings::set(it, victim, name, value);
     }
-    Ok(())
 }
 
 /// A node must start with the file that it has written.
 fn rewrite_config(it: &mut WorldServers<'_>) -> RuleResult {
-    set_directives(it)?;
     let victim = it.victim();
+    set_directives_of(it, victim);
     // `CONFIG SET` takes a limit that is too low for a start.
     if it.overrides.is_empty() && it.succeeds(victim, "CONFIG REWRITE") {
         it.stop(victim)?;
