@@ -176,7 +176,7 @@ fn missing_pools_error(
 
 /// Chooses what to import, unless it is unclear which data the operator means.
 fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPlan>, StartError> {
-    let (last_run, facts, dir) = (found.last_run, found.facts.as_ref(), config.data_dir());
+    let (last_run, dir) = (found.last_run, config.data_dir());
     let failed = |error: ImportError| StartError::Import(error.to_string());
     let import = |path: &Path| ImportPlan::for_placed_file(path.into()).map(Some).map_err(failed);
     let plan = ImportPlan::find(config, found.first_pool.is_some(), config.pool != PoolMode::None);
@@ -208,10 +208,8 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
         ));
     }
     let is_snapshot = placed == snapshot_paths(config)[1..];
-    let is_empty = facts.and_then(|facts| facts.stop.as_ref()).is_some_and(|stop| stop.is_empty);
-    let may_fill_pools = is_empty
+    let may_fill_pools = found.has_empty_pools()
         && last_run.end == RunEnd::Stopped
-        && !last_run.pools.contradicts_record()
         && !config.cluster.has_control_plane();
     // Redis would load its AOF, for which the pools stand.
     let ignores_snapshot = config.appendonly == Some(true) && config.import.snapshot.is_empty();

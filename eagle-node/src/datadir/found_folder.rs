@@ -86,6 +86,18 @@ impl FoundFolder {
         self.facts.iter().flat_map(|facts| &facts.stop).any(|stop| stop.has_local_writes)
     }
 
+    /// Whether the pools are the very files that were empty at the last stop. Their seed and version
+    /// do not show that: another folder may have used them since.
+    pub(super) fn has_empty_pools(&self) -> bool {
+        let stops = self.facts.iter().flat_map(|facts| &facts.stop);
+        let is_unchanged = |(now, before): (&FileStamp, &FileStamp)| {
+            matches!(now.change_since(Some(*before)), FileChange::None | FileChange::Attributes)
+        };
+        stops.map(|stop| &stop.empty_pools).any(|empty| {
+            empty.len() == self.pools.len() && self.pools.iter().zip(empty).all(is_unchanged)
+        })
+    }
+
     /// Whether a file has data that the last run has neither written nor seen.
     pub(super) fn is_new(&self, file: &Path) -> bool {
         // Earlier releases record no file that they have only seen, and the first no run at all.

@@ -72,8 +72,9 @@ pub(super) struct RunFacts {
 /// The folder at a clean stop.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct StopFacts {
-    /// The node had no key, function or index.
-    pub(super) is_empty: bool,
+    /// The files of the pools, if the node had no key, function or index.
+    #[serde(default)]
+    pub(super) empty_pools: Vec<FileStamp>,
     /// It was a replica whose clients had written. After a crash, that has no position to resume.
     pub(super) has_local_writes: bool,
     /// The name and the file of its snapshot, unless one was still being written.
@@ -184,7 +185,11 @@ impl PoolSet {
             replaced_snapshot(&path).map_or_else(|| on_file(&path, FileStamp::read), Ok)?;
         let is_final = shared.snapshots.in_progress().is_none();
         let snapshot = is_final.then(|| (config.dbfilename.clone(), snapshot));
-        self.facts.stop = Some(StopFacts { is_empty, has_local_writes, snapshot });
+        let mut empty_pools = Vec::new();
+        for name in self.names.iter().filter(|_| is_empty) {
+            empty_pools.extend(on_file(&name.path, FileStamp::read)?);
+        }
+        self.facts.stop = Some(StopFacts { empty_pools, has_local_writes, snapshot });
         self.record_pools(pool.superblock());
         Ok(())
     }

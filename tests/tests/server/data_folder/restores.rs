@@ -160,19 +160,23 @@ fn pools_that_return_after_their_replacement_stop_the_start() {
 }
 
 #[test]
-fn no_snapshot_is_imported_into_the_pools_of_another_server() {
-    // The record says that the pools are empty, but it describes those that were here before.
-    let (folder, other) = (new_folder(), new_folder());
-    stop(start(&folder, &[]));
-    let server = start(&other, &[]);
-    assert_eq!(call(&server, "SET source pools"), "OK");
-    stop(server);
-    run_in(&folder, &format!("rm shard-*; mv {}/shard-* .", other.path().display()));
-    fs::write(folder.path().join("dump.rdb"), snapshot("older")).expect("a file");
-    let options = ["--accept-damage", "yes"];
-    assert!(try_start(&folder, &options).is_none());
-    run_in(&folder, "rm dump.rdb");
-    assert_eq!(call(&start(&folder, &options), "GET source"), "pools");
+fn no_snapshot_is_imported_into_pools_that_another_folder_has_filled() {
+    // The record says that the pools are empty. The other folder is a new one, or a copy.
+    for script in ["true", "cp -a . OTHER"] {
+        let (folder, other) = (new_folder(), new_folder());
+        let other_path = other.path().display().to_string();
+        stop(start(&folder, &[]));
+        run_in(&folder, &script.replace("OTHER", &other_path));
+        let server = start(&other, &[]);
+        assert_eq!(call(&server, "SET source pools"), "OK");
+        stop(server);
+        run_in(&folder, &format!("cp -a {other_path}/shard-* ."));
+        fs::write(folder.path().join("dump.rdb"), snapshot("older")).expect("a file");
+        let options = ["--accept-damage", "yes"];
+        assert!(try_start(&folder, &options).is_none());
+        run_in(&folder, "rm dump.rdb");
+        assert_eq!(call(&start(&folder, &options), "GET source"), "pools");
+    }
 }
 
 #[test]
