@@ -234,6 +234,12 @@ fn certainty(core: &Core, session: &Session, sent_us: u64, now: TurnTime) -> Use
     }
 }
 
+/// Whether the node is a read-only replica in a cluster or a failover group.
+pub(super) fn is_read_only_member(core: &Core) -> bool {
+    let replica = &core.config.replica;
+    core.slot_view.is_some() && !replica.is_primary() && replica.is_read_only
+}
+
 /// Records the node's state before an `EXEC` or a script of a cluster or a failover group.
 #[inline(never)]
 pub(super) fn record_transaction_start(core: &Core, session: &mut Session, now: TurnTime) {
@@ -241,9 +247,7 @@ pub(super) fn record_transaction_start(core: &Core, session: &mut Session, now: 
         session.access.began_with_current_user =
             core.has_user_lease(now) || !core.may_have_revoked(session, now.mono_us);
         session.access.began_when_down = core.serves_only_reads() && !session.is_internal();
-        let replica = &core.config.replica;
-        session.access.began_read_only =
-            !replica.is_primary() && replica.is_read_only && !session.is_internal();
+        session.access.began_read_only = is_read_only_member(core) && !session.is_internal();
     }
 }
 

@@ -22,8 +22,6 @@ use crate::{
     table,
 };
 
-const LEASE_LOST: &str = "CLUSTERDOWN The cluster is down";
-
 /// The newest users by their IDs. It is only filled once a request has missed a change.
 #[derive(Debug, Default)]
 pub(crate) struct NewestUsers {
@@ -147,6 +145,13 @@ impl Core {
         view.is_some_and(|view| view.topology.may_serve_keys(view.me)) && !self.has_user_lease(now)
     }
 
+    fn lease_error(&self) -> &'static str {
+        match self.config.cluster.is_failover_group() {
+            true => "MASTERDOWN This node does not reach a majority of its group",
+            false => "CLUSTERDOWN The cluster is down",
+        }
+    }
+
     /// The error reply for a client's write that has waited for its locks until then.
     pub(crate) fn recheck_lease(&self, conn: ConnId, now: TurnTime) -> Option<Vec<u8>> {
         let may_be_revoked = || match self.sessions.get(conn) {
@@ -154,7 +159,8 @@ impl Core {
             // A command outlives its connection.
             None => conn != NO_CLIENT && !self.shared.cluster.are_users_confirmed(now.mono_us),
         };
-        (self.has_lost_user_lease(now) && may_be_revoked()).then(|| encode_error(LEASE_LOST))
+        (self.has_lost_user_lease(now) && may_be_revoked())
+            .then(|| encode_error(self.lease_error()))
     }
 
     /// Refuses such a write if it has waited on its shard, and returns whether it did.
@@ -172,7 +178,7 @@ impl Core {
             && self.has_lost_user_lease(now)
             && !self.shared.cluster.are_users_confirmed(now.mono_us);
         if is_refused {
-            self.refuse_request(from, request, args, (None, LEASE_LOST), None);
+            self.refuse_request(from, request, args, (None, self.lease_error()), None);
         }
         is_refused
     }

@@ -165,6 +165,29 @@ fn a_script_that_has_begun_on_a_replica_does_not_write_after_a_promotion() {
 }
 
 #[test]
+fn a_shipped_script_does_not_write_after_a_promotion_either() {
+    // A synced script runs on the core of its key. Each of these tries to write again and again.
+    const SCRIPT: &str = "EVAL repeat\tuntil(redis.pcall('SET',KEYS[1],1).ok) 1";
+    const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+    let hasty = ["--busy-reply-threshold", "50"];
+    let group = TestGroup::formed(&[&LONG_TIMEOUT[..], &hasty].concat());
+    let replica = (group.wait_for_replicas(2) + 1) % 3;
+    let _clients = KEYS.map(|key| {
+        let mut client = group.connect(replica);
+        assert_eq!(client.text("CLIENT DURABILITY always"), "OK");
+        client.send(&[words(&format!("{SCRIPT} {key}"))]).expect("it reads");
+        client
+    });
+    for key in KEYS {
+        group.wait_for_reply(replica, &format!("EXISTS {key}"), "BUSY");
+    }
+    group.wait_for_reply(replica, "CLUSTER FAILOVER", "OK");
+    group.wait_for_reply(replica, "SET other 1", "OK");
+    let keyspace = group.call(replica, "INFO keyspace");
+    assert!(keyspace.contains("db0:keys=1,"), "{keyspace}");
+}
+
+#[test]
 fn a_proposal_is_checked_again_if_the_users_have_changed() {
     // A node misses the change. It proposes `CLUSTER FORGET` without confirmed users.
     for (change, is_permitted) in [("ACL DELUSER ops", false), ("ACL SETUSER ops ~more", true)] {

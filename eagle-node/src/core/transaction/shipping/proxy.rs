@@ -184,6 +184,7 @@ fn take_proxy(
         proxy.log_in(user);
     }
     proxy.access.needs_checks |= home.slot_view.is_some();
+    proxy.access.began_read_only = crate::core::users::is_read_only_member(home);
     proxy.options.no_touch = meta.no_touch;
     proxy.options.durability = Some(match meta.durability {
         DurabilityLevel::Synced => SyncMode::Always,
