@@ -86,8 +86,8 @@ impl FoundFolder {
         self.facts.iter().flat_map(|facts| &facts.stop).any(|stop| stop.has_local_writes)
     }
 
-    /// Whether the pools are the very files that were empty at the last stop. Their seed and version
-    /// do not show that: another folder may have used them since.
+    /// Whether the pools are the very files that were empty at the last stop. Their seed and
+    /// version do not show that: another folder may have used them since.
     pub(super) fn has_empty_pools(&self) -> bool {
         let stops = self.facts.iter().flat_map(|facts| &facts.stop);
         let is_unchanged = |(now, before): (&FileStamp, &FileStamp)| {

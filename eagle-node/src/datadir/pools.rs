@@ -57,7 +57,7 @@ use super::{
     pool_dirs::{self, PoolDir},
     pool_names::PoolName,
     reshard::{self, ReshardJob},
-    run_record::RunFacts,
+    run_record::{self, RunFacts},
     shutdown_counts::ShutdownCounts,
 };
 use crate::{
@@ -243,6 +243,10 @@ impl PoolSet {
                     path.display()
                 );
             }
+        }
+        if found.has_empty_pools() {
+            // Recovery has touched them, and this start may still fail.
+            run_record::record_empty_pools(&dir, found_folder::stamps(&existing_pools)?);
         }
         // A stage must not reappear once recovery has changed its pool.
         sync_dirs(&dirs)?;

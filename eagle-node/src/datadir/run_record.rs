@@ -254,6 +254,18 @@ pub(super) fn forget_rescue(dir: &Path) {
     }
 }
 
+/// Replaces the stamps of the pools that were empty at the last stop.
+pub(super) fn record_empty_pools(dir: &Path, pools: Vec<FileStamp>) {
+    let path = dir.join(FILE_NAME);
+    if let Ok(Some(mut record)) = file_ops::retry(|| RunRecord::read(&path))
+        && let Some(stop) = record.facts.as_mut().and_then(|facts| facts.stop.as_mut())
+        && stop.empty_pools != pools
+    {
+        stop.empty_pools = pools;
+        record.write(&path);
+    }
+}
+
 /// Notes the present `dump.rdb` as one that nobody has put there during this run.
 pub(super) fn note_own_snapshot(config: &Config) {
     let [_, path] = snapshot_paths(config);

@@ -180,6 +180,16 @@ fn no_snapshot_is_imported_into_pools_that_another_folder_has_filled() {
 }
 
 #[test]
+fn a_snapshot_is_imported_after_a_start_that_has_failed() {
+    // That start has touched the pools, which are still empty.
+    let (folder, server) = flushed_server();
+    stop(server);
+    fs::write(folder.path().join("dump.rdb"), snapshot("placed")).expect("a file");
+    assert!(try_start(&folder, &["--unixsocket", "/missing/socket"]).is_none());
+    assert_eq!(call(&start(&folder, &[]), "GET source"), "placed");
+}
+
+#[test]
 fn the_own_snapshot_never_stands_in_for_missing_pools() {
     // Neither a stop without them, new attributes nor a lost record make it one that was put there.
     for (is_running, script) in
