@@ -44,7 +44,7 @@ use std::{
 
 use eagle_pmem::{
     CheckpointWriter, FORMAT_VERSION_BASE, MappedCheckpoint, PoolError, PoolFile, SlotMap, Stage,
-    Superblock, stage,
+    Superblock,
 };
 use eagle_shard::{
     compact_sort::CompactSort,
@@ -232,22 +232,7 @@ impl PoolSet {
             // A directory that cannot be probed may be unprotected too.
             are_unprotected: modes.any(|mode| !mode.is_ok_and(|it| it.protection.is_durable())),
         });
-        for (_, path) in &existing_pools {
-            on_file(path, checkpoint_file::remove_if_left_over)?;
-            let bytes = stage::recover(path, config.accept_damage)
-                .map_err(|error| pool_error(path, &error))?;
-            if bytes > 0 {
-                eagle_pmem::reached!("stage_recovered");
-                tracing::info!(
-                    "Wrote {bytes} bytes to {} that the last process had left in the stage",
-                    path.display()
-                );
-            }
-        }
-        if found.has_empty_pools() {
-            // Recovery has touched them, and this start may still fail.
-            run_record::record_empty_pools(&dir, found_folder::stamps(&existing_pools)?);
-        }
+        run_record::recover_last_run(config, &found, &existing_pools)?;
         // A stage must not reappear once recovery has changed its pool.
         sync_dirs(&dirs)?;
         Ok(Some(Self {

@@ -17,8 +17,9 @@ use eagle_pmem::{PoolFile, Superblock};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    backlog_file,
+    backlog_file, checkpoint_file,
     contents::StartupPlan,
+    found_folder::{self, FoundFolder},
     pools::{LOCK_FILE, Pool, PoolSet, boot_id, on_file, pool_error},
 };
 use crate::{
@@ -254,8 +255,33 @@ pub(super) fn forget_rescue(dir: &Path) {
     }
 }
 
+/// Writes to the pools what the last run has left in their stages.
+pub(super) fn recover_last_run(
+    config: &Config,
+    found: &FoundFolder,
+    pools: &[(u16, PathBuf)],
+) -> Result<(), StartError> {
+    for (_, path) in pools {
+        on_file(path, checkpoint_file::remove_if_left_over)?;
+        let bytes = eagle_pmem::stage::recover(path, config.accept_damage)
+            .map_err(|error| pool_error(path, &error))?;
+        if bytes > 0 {
+            eagle_pmem::reached!("stage_recovered");
+            tracing::info!(
+                "Wrote {bytes} bytes to {} that the last process had left in the stage",
+                path.display()
+            );
+        }
+    }
+    if found.has_empty_pools() {
+        // Recovery has touched them, and this start may still fail.
+        record_empty_pools(config.data_dir(), found_folder::stamps(pools)?);
+    }
+    Ok(())
+}
+
 /// Replaces the stamps of the pools that were empty at the last stop.
-pub(super) fn record_empty_pools(dir: &Path, pools: Vec<FileStamp>) {
+fn record_empty_pools(dir: &Path, pools: Vec<FileStamp>) {
     let path = dir.join(FILE_NAME);
     if let Ok(Some(mut record)) = file_ops::retry(|| RunRecord::read(&path))
         && let Some(stop) = record.facts.as_mut().and_then(|facts| facts.stop.as_mut())
