@@ -27,7 +27,8 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("time", NodeHandler::Local(time)),
 ];
 
-/// Scripts use this time as a unique ID, so it is not that of the turn, which many of them share.
+/// `TIME` reads the clock itself. Scripts use its reply as a unique ID, and all scripts of a turn
+/// would share the time of that turn.
 fn time(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let unix_us = core.shared().wall_clock.map_or(call.now.unix_us(), |read| read());
     let unix_us = call.session.time_reply(unix_us, call.now);

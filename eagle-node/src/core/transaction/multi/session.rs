@@ -135,8 +135,8 @@ impl Session {
         }
     }
 
-    /// The time that `TIME` replies, given that of the clock. Within a transaction or script, it
-    /// only advances with the turns, for the sake of scripts that wait for it.
+    /// Chooses the reply of `TIME`. `unix_us` is what the clock shows. A transaction or script gets
+    /// one reply throughout a turn. The next turn gives a new one, so a script can wait for a time.
     pub(crate) fn time_reply(&mut self, unix_us: u64, now: TurnTime) -> u64 {
         let last = match (&mut self.transaction, &mut self.script) {
             (Some(transaction), _) if !transaction.contents.is_single_command() => {
