@@ -84,9 +84,6 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
         }
         warnings.push(problem);
     }
-    if found.last_run.pools == PoolOrigin::Replaced {
-        warnings.push("The pools are an older copy, and lack the writes since then".into());
-    }
     if has_persistence {
         functions::read(dir)?;
         index_definitions::read(dir)?;
@@ -200,12 +197,13 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
             None => Err(missing_pools_error(dir, &plan, placed.first(), rescue.as_ref())),
         };
     }
-    if last_run.pools == PoolOrigin::Foreign && !config.accept_damage && !has_peer() {
-        return Err(StartError::Pools(
-            "The pools are not those of the last start, whose own may be hidden by a mount: put \
-             those back, or use these with 'accept-damage yes'."
-                .into(),
-        ));
+    if last_run.pools.contradicts_record() && !config.accept_damage && !has_peer() {
+        let is_older = last_run.pools == PoolOrigin::Replaced;
+        return Err(StartError::Pools(format!(
+            "The pools are {} those of the last start, which may be hidden by a mount: put those \
+             back, or use these with 'accept-damage yes'.",
+            if is_older { "an older copy of" } else { "not" }
+        )));
     }
     let is_snapshot = placed == snapshot_paths(config)[1..];
     let may_fill_pools = found.has_empty_pools()

@@ -62,7 +62,7 @@ impl FileFingerprint {
 /// The fingerprints of the files that a node has loaded or written.
 #[derive(Debug)]
 pub(crate) struct KnownFiles {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// `None` if the record cannot be read.
     text: Option<String>,
 }
@@ -105,6 +105,12 @@ impl KnownFiles {
     /// Whether a file has data that the node has not even seen.
     pub(crate) fn is_new(&self, file: &Path) -> bool {
         FileFingerprint::of_data(file).is_some_and(|found| self.entries().all(|it| it.0 != found))
+    }
+
+    /// Whether the node has loaded or written data that none of these files has.
+    pub(super) fn has_other_than(&self, files: &[PathBuf]) -> bool {
+        let found = Vec::from_iter(files.iter().filter_map(|file| FileFingerprint::of_data(file)));
+        self.entries().any(|(own, time)| time != SEEN && !found.contains(&own))
     }
 
     /// Whether none of these files has unknown data.

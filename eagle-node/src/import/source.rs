@@ -90,16 +90,20 @@ impl ImportSource {
             false => (aof, None),
         };
         let is_newest = aof.is_none() && modified(&own)? >= modified(&snapshot)?;
-        if own.is_some() && may_share_dir(config) {
+        let known = KnownFiles::read(config);
+        if may_share_dir(config) && own.is_some() {
             return Ok(own);
+        } else if may_share_dir(config)
+            && !is_restored
+            && known.has_other_than(&loadable_files(config))
+        {
+            return Err(ImportError::MissingOwnSnapshot { path: own_path, record: known.path });
         } else if is_newest {
             // A backup that was put back may have its old time.
-            let known = KnownFiles::read(config);
             let is_placed = known.is_new(&redis_path)
                 && FileFingerprint::of_data(&redis_path) != FileFingerprint::of_data(&own_path);
-            // Without pools, a server does not record the files that it has only seen.
-            let is_recorded = config.pool != PoolMode::None && !known.is_empty();
-            let is_new = |aof: &Self| is_recorded && aof.files().iter().any(|it| known.is_new(it));
+            let is_new =
+                |aof: &Self| !known.is_empty() && aof.files().iter().any(|it| known.is_new(it));
             let aof_path = skipped.filter(is_new).map(|aof| aof.path().to_owned());
             return match is_placed.then_some(redis_path).or(aof_path) {
                 Some(placed) => Err(ImportError::AmbiguousSnapshot { placed, own: own_path }),

@@ -141,7 +141,8 @@ fn restored_pools_neither_erase_data_nor_are_erased() {
     assert_eq!([call(&server, "SET key friday"), call(&server, "SAVE")], ["OK"; 2]);
     stop(server);
     copy_files(backup.path(), "shard-*", folder.path());
-    let server = start(&folder, &[]);
+    assert!(try_start(&folder, &[]).is_none());
+    let server = start(&folder, &["--accept-damage", "yes"]);
     assert!(server.wait_for_log("dump.rdb' is not loaded"));
     assert_eq!(call(&server, "SAVE"), "OK");
     assert!(contains(&files_in(folder.path(), "-unloaded-").concat(), "friday"));
@@ -163,6 +164,21 @@ fn servers_without_pools_can_share_a_folder() {
         let server = start(&folder, &["--pool", "none", "--snapshot-dir", name]);
         assert_eq!([call(&server, "INCR starts"), call(&server, "SAVE")], [count, "OK"]);
         assert_eq!(files_in(&folder.path().join(name), "").len(), 1);
+    }
+}
+
+#[test]
+fn a_server_without_pools_stops_if_its_snapshot_dir_is_unmounted() {
+    // The start works again once the folder is back, or without its data if the record is removed.
+    let (folder, options) = (new_folder(), ["--pool", "none", "--snapshot-dir", "mounted"]);
+    let server = start(&folder, &options);
+    assert_eq!([call(&server, "SET key friday"), call(&server, "SAVE")], ["OK"; 2]);
+    drop(server);
+    for (script, keys) in [("mv away/* mounted", "1"), ("rm *.known-*", "0")] {
+        shell(folder.path(), "mkdir -p away; mv mounted/* away", folder.path());
+        assert!(try_start(&folder, &options).is_none());
+        shell(folder.path(), script, folder.path());
+        assert_eq!(call(&start(&folder, &options), "DBSIZE"), keys);
     }
 }
 

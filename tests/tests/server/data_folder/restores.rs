@@ -264,7 +264,8 @@ fn an_archive_without_checkpoints_restores_over_a_later_state() {
     let (folder, archive) = (new_folder(), new_folder());
     assert_eq!(call(&start(&folder, &[]), "SET key old"), "OK");
     let has_birth_times = fs::metadata(folder.path()).is_ok_and(|it| it.created().is_ok());
-    copy_files(folder.path(), if has_birth_times { "*.pool" } else { "shard-*" }, archive.path());
+    let files = if has_birth_times { "*.pool eagle.pools" } else { "shard-* eagle.pools" };
+    copy_files(folder.path(), files, archive.path());
     shell(folder.path(), r#"find . -name '*.stage' -exec cp {} "$0" ';'"#, archive.path());
     let server = start(&folder, &[]);
     assert_eq!(call(&server, "SET key new"), "OK");

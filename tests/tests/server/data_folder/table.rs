@@ -45,6 +45,7 @@ const ROWS: &str = "\
 | their record, other.rdb | --load-snapshot other.rdb | refuses to start | |
 | pools, one of them missing | | refuses to start | |
 | pools, one of them older | | refuses to start | |
+| pools, their record, all of them older | | refuses to start | |
 | pools, one of them truncated | | refuses to start | |
 | pools, damaged eagle.functions | | refuses to start | |
 | dump.rdb | | dump.rdb | |
@@ -58,6 +59,7 @@ const ROWS: &str = "\
 | appendonlydir, dump.rdb | --snapshot-dir . | refuses to start | |
 | appendonlydir, dump.rdb | --appendonly yes | appendonlydir | dump.rdb |
 | appendonlydir, snapshots/dump.rdb | --appendonly yes | snapshots/dump.rdb | appendonlydir |
+| appendonlydir, their snapshot | --pool none | refuses to start | |
 | appendonlydir, no manifest in it | | refuses to start | |
 | unreadable appendonlydir | | refuses to start | |
 | dump.rdb, damaged snapshots/dump.rdb | | refuses to start | |
@@ -109,6 +111,7 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
         "their snapshot" => copy_files(newer.path(), "snapshots dump.rdb *.known", dir),
         "one of them missing" => fs::remove_file(dir.join("shard-01.pool")).expect("a pool"),
         "one of them older" => copy_files(older.path(), "shard-01.pool", dir),
+        "all of them older" => copy_files(older.path(), "*.pool", dir),
         "one of them truncated" => truncate(&dir.join("shard-01.pool")),
         "appendonlydir" => {
             write("appendonlydir/base.rdb", &snapshot("base"));
