@@ -604,8 +604,13 @@ impl Shard {
             self.update_free_space();
         }
         self.databases.sample_sizes();
-        self.store_size_hint();
         self.log.commit_without_write(use_stage)
+    }
+
+    /// The rest of [`Shard::commit`], which several calls of [`Shard::commit_without_write`] share.
+    pub fn after_commits(&mut self) {
+        self.store_size_hint();
+        self.log.release_memory();
     }
 
     /// The log's position, including uncommitted changes.

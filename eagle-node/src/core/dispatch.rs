@@ -220,6 +220,7 @@ impl Core {
             false => self.metrics.timing.start_batch(decoded_batch.len()),
         }
         let is_logged = log::logs_requests();
+        self.hold.reset_ready();
         for (index, resolved) in (from..).zip(&decoded_batch[from..]) {
             let args = requests.args(index, bytes);
             let (commands, unsent) = (session.activity.commands, session.unsent_bytes());
@@ -292,10 +293,14 @@ impl Core {
         {
             self.prefetch_batch(session.db, resolved, requests, bytes);
         }
-        if order::applies(self, session)
-            && (order::assign_roles(session, resolved) || self.hold.load.serves_node)
-        {
-            hold::pipeline::prefetch(self, session, resolved, now);
+        if order::applies(self, session) {
+            let is_mixed = order::assign_roles(session, resolved);
+            if is_mixed {
+                self.hold.load.count_pipeline(&mut session.placement.pipeline_report);
+            }
+            if is_mixed || self.hold.load.serves_node {
+                hold::pipeline::prefetch(self, session, resolved, now);
+            }
         }
         (decoded, requests.len() < max)
     }

@@ -47,6 +47,12 @@ pub(crate) struct NodeLoad {
     pub(crate) transactions: u64,
     /// Their attempts to lock that have found a key taken, minus the others.
     pub(super) conflict_balance: i64,
+    /// Its connections that have sent a mixed pipeline since then.
+    pub(crate) pipelines: u8,
+    /// Those of all cores, as of their last reports.
+    pub(crate) total_pipelines: u32,
+    /// The number of its reports.
+    pub(super) reports: u32,
 }
 
 impl NodeLoad {
@@ -58,7 +64,25 @@ impl NodeLoad {
             && !serves_node
             && self.commands > COMMANDS_PER_TRANSACTION * self.transactions;
         let prefers_locks = total >= LOCKING_LOAD;
-        *self = Self { host, own, total, serves_node, is_busy, prefers_locks, ..Self::default() };
+        let next = Self { reports: self.reports.wrapping_add(1), ..Self::default() };
+        *self = Self { host, own, total, serves_node, is_busy, prefers_locks, ..next };
+    }
+
+    /// Counts a connection with a mixed pipeline. `counted_at` is the report after which it was
+    /// last counted.
+    #[inline]
+    pub(crate) fn count_pipeline(&mut self, counted_at: &mut Option<u32>) {
+        if counted_at.replace(self.reports) != Some(self.reports) {
+            self.pipelines = self.pipelines.saturating_add(1);
+        }
+    }
+
+    /// The node's mixed pipelines, if that connection sends one, and the node is neither idle
+    /// nor busy.
+    pub(crate) fn pipelines_with(&self, counted_at: Option<u32>) -> Option<u32> {
+        let is_recent = self.reports.wrapping_sub(counted_at?) <= 1;
+        (is_recent && self.total >= PARALLEL_LOAD && !self.prefers_locks)
+            .then_some(self.total_pipelines)
     }
 
     /// Counts an attempt to lock keys on several shards at once.
@@ -95,6 +119,20 @@ mod tests {
             load.update(70, total, || false);
             (0..10).for_each(|nth| load.count_try_lock(nth < conflicts));
             assert_eq!(load.is_limited_by_conflicts(), is_limited, "{conflicts} at {total} %");
+        }
+    }
+
+    #[test]
+    fn each_pipeline_counts_once_unless_the_node_is_idle_or_busy() {
+        // Three connections send two batches each. Each row has the total load.
+        for (total, pipelines) in [(200, Some(3)), (300, None), (20, None)] {
+            let (mut load, mut counted) = (NodeLoad::default(), [None; 3]);
+            (0..6).for_each(|nth| load.count_pipeline(&mut counted[nth % 3]));
+            let count = load.pipelines.into();
+            load.update(50, total, || false);
+            load.total_pipelines = count;
+            assert_eq!(load.pipelines_with(counted[0]), pipelines, "at {total} %");
+            assert_eq!(load.pipelines_with(None), None);
         }
     }
 

@@ -5,6 +5,7 @@
 //! | use one shard | that shard's core | that thread is half busy, and busier than its own |
 //! | use several shards, or are short transactions or mixed pipelines on changing shards | the *gathering* core | the node has enough CPUs to gain from more threads |
 //! | may use any key | the gathering core | |
+//! | are mixed pipelines, which only a few connections send | the gathering core | the node is busy |
 //! | use single keys of many shards, with few CPUs | the gathering core | that thread is half busy |
 //! | use single keys of many shards otherwise | it stays | |
 //!
@@ -37,6 +38,9 @@ const WINDOW_MAX: u16 = 256;
 const SIGNIFICANT_WINDOW: u16 = 32;
 /// A thread takes a connection that has been shed below this load.
 const REJOIN_LOAD: u8 = BUSY_LOAD / 2;
+/// Up to this many mixed pipelines are faster on one thread than on several, where each waits for a
+/// message at each change of shard. They stay up to twice as many, as one that moves counts twice.
+const FEW_PIPELINES_MAX: u32 = 4;
 /// A saturated thread sheds up to one in this many of its connections for each load report.
 const SHED_DIVISOR: usize = 8;
 /// The minimum time after a connection's first move and after any, in microseconds.
@@ -77,6 +81,9 @@ pub trait NodeView {
 
     /// The core on which connections gather. `None` if this connection cannot hold cores.
     fn gathering_core(&self) -> Option<CoreId>;
+
+    /// How many connections send mixed pipelines, if this one does and the node has time to spare.
+    fn pipelines(&self) -> Option<u32>;
 
     /// A random core with a CPU of its own, if the connection's core may shed another connection
     /// now.
@@ -131,6 +138,8 @@ pub struct ConnectionPlacement {
     paused_until_us: u64,
     /// It has tried to move for the payload of its next request.
     pub(crate) follows_payload: bool,
+    /// The load report of its core after which it has last sent a mixed pipeline.
+    pub(crate) pipeline_report: Option<u32>,
 }
 
 impl Default for ConnectionPlacement {
@@ -143,6 +152,7 @@ impl Default for ConnectionPlacement {
             was_shed: false,
             paused_until_us: 0,
             follows_payload: false,
+            pipeline_report: None,
         }
     }
 }
@@ -203,6 +213,12 @@ impl ConnectionPlacement {
     /// The move of a connection that uses single keys of many shards.
     fn choose_for_scattered(&self, node: &impl NodeView) -> Option<MoveDecision> {
         let (home, has_few_cpus) = (node.home(), !node.host().is_large());
+        if let Some(pipelines) = node.pipelines()
+            && let Some(to) = node.gathering_core()
+            && pipelines <= FEW_PIPELINES_MAX * if to == home { 2 } else { 1 }
+        {
+            return (to != home).then_some(MoveDecision { to, is_shed: false });
+        }
         let gathering_core = has_few_cpus.then(|| node.gathering_core()).flatten();
         let may_join = |to: &CoreId| *to != home && self.may_join(RequestReach::Several, *to, node);
         if let Some(to) = gathering_core.filter(may_join) {
@@ -252,8 +268,8 @@ mod tests {
     use super::{RequestReach::*, *};
 
     /// The connection is on core 1, connections gather on core 0, and shed ones go to the last.
-    /// There are four CPUs.
-    struct FixedNode<'a>(&'a [u8]);
+    /// There are four CPUs. It has their loads, and [`NodeView::pipelines`].
+    struct FixedNode<'a>(&'a [u8], Option<u32>);
 
     impl NodeView for FixedNode<'_> {
         fn home(&self) -> CoreId {
@@ -272,6 +288,10 @@ mod tests {
             Some(CoreId(0))
         }
 
+        fn pipelines(&self) -> Option<u32> {
+            self.1
+        }
+
         fn shed_candidate(&self) -> Option<CoreId> {
             Some(CoreId(self.host().cores - 1))
         }
@@ -282,7 +302,8 @@ mod tests {
         let mut placement = ConnectionPlacement::default();
         let mut after = |number: u64| {
             let is_due = placement.record(next());
-            let decision = is_due.then(|| placement.decide(&FixedNode(loads), 100 * number))??;
+            let decision =
+                is_due.then(|| placement.decide(&FixedNode(loads, None), 100 * number))??;
             Some((number, decision.to.0))
         };
         (1..=100_000).filter_map(&mut after).collect()
@@ -324,9 +345,18 @@ mod tests {
     fn gathered_connections_spread_until_all_threads_are_saturated() {
         // The other thread is more than half busy with messages, and still takes the connection.
         let placement = ConnectionPlacement { moves: 1, ..ConnectionPlacement::default() };
-        let target = |loads| placement.choose_for_scattered(&FixedNode(loads)).map(|shed| shed.to);
+        let target =
+            |loads| placement.choose_for_scattered(&FixedNode(loads, None)).map(|shed| shed.to);
         assert_eq!(target(&[90, 100, 70]), Some(CoreId(2)));
         assert_eq!((target(&[90, 100, 90]), target(&[90, 80, 0])), (None, None));
+    }
+
+    #[test]
+    fn only_a_few_mixed_pipelines_gather_on_a_large_host() {
+        // The gathering thread is half busy with its own.
+        let node = |pipelines| FixedNode(&[55; 4], pipelines);
+        let moves = |it| ConnectionPlacement::default().choose_for_scattered(&node(it)).is_some();
+        assert_eq!([Some(4), Some(5), None].map(moves), [true, false, false]);
     }
 
     #[test]

@@ -91,6 +91,8 @@ struct CoreEntry {
     may_have_arrivals: AtomicBool,
     /// How busy its thread is, in percent.
     load: AtomicU8,
+    /// How many of its connections send mixed pipelines.
+    pipelines: AtomicU8,
     mailbox: Mutex<Mailbox>,
 }
 
@@ -216,6 +218,20 @@ impl ConnectionMoves {
     /// Publishes that.
     pub(crate) fn set_load(&self, id: CoreId, percent: u8) {
         self.entry(id).load.store(percent, Ordering::Relaxed);
+    }
+
+    /// How many connections of the node send mixed pipelines.
+    pub(crate) fn total_pipelines(&self) -> u32 {
+        let entries = self.cores.get().into_iter().flatten();
+        entries.map(|entry| u32::from(entry.pipelines.load(Ordering::Relaxed))).sum()
+    }
+
+    /// Publishes those of a core. Other cores read that cache line often.
+    pub(crate) fn set_pipelines(&self, id: CoreId, count: u8) {
+        let pipelines = &self.entry(id).pipelines;
+        if pipelines.load(Ordering::Relaxed) != count {
+            pipelines.store(count, Ordering::Relaxed);
+        }
     }
 }
 

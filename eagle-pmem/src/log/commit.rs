@@ -58,12 +58,14 @@ impl Log {
     /// Within an atomic group of records, which must not be partly committed.
     pub fn commit(&mut self) -> LogCommit<'_> {
         let (position, _) = self.end_batch(false);
+        self.release_memory();
         LogCommit { position, ranges: &self.dirty_ranges }
     }
 
     /// Ends a batch like [`Log::commit`], for a caller that writes several commits at once: their
     /// ranges are collected for [`Log::begin_write`]. With `use_stage` and a [`crate::Stage`] that
-    /// has space, the commit already survives a process crash when this returns.
+    /// has space, the commit already survives a process crash when this returns. The caller calls
+    /// [`Log::release_memory`] after one or more of these.
     ///
     /// # Panics
     /// As [`Log::commit`].
@@ -95,7 +97,6 @@ impl Log {
         if self.domain.is_dax() {
             self.commit_dax();
         }
-        self.release_memory();
         (position, is_staged)
     }
 
@@ -107,8 +108,8 @@ impl Log {
         self.mapping.bytes(range)
     }
 
-    /// Releases some memory of freed extents to the system, and returns whether there was any. Each
-    /// commit does this; an idle shard without commits should call it too.
+    /// Releases some memory of freed extents to the system, and returns whether there was any.
+    /// [`Log::commit`] does this; an idle shard without commits should call it too.
     pub fn release_memory(&mut self) -> bool {
         if self.release_freed_memory() {
             return true;

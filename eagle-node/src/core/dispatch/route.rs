@@ -138,7 +138,10 @@ impl Core {
         let may_be_direct = spec.route.is_multi_key()
             || linked_plan.is_some()
             || hold::batch::takes_plain_command(self, spec);
-        let direct = || coordinator::direct::run(self, session, context, has_single_owner);
+        let direct = || {
+            self.hold.reset_ready();
+            coordinator::direct::run(self, session, context, has_single_owner)
+        };
         let flow = may_be_direct.then(direct).flatten().unwrap_or_else(|| match linked_plan {
             Some(plan) => self.start_multi_step(session, *context, plan),
             None if spec.route == CommandRoute::Keys(MultiKeyPlan::Single) => {

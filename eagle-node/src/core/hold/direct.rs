@@ -368,6 +368,10 @@ pub(crate) fn before_command(
     (owner, args): (CoreId, Args<'_>),
     now: TurnTime,
 ) -> bool {
+    if row.spec.route != CommandRoute::Keys(MultiKeyPlan::Single) || home.handler_of(row).is_some()
+    {
+        home.hold.reset_ready();
+    }
     if !batch::before_command(home, session, row, now) {
         return false;
     }

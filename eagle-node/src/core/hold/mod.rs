@@ -99,6 +99,9 @@ pub(crate) struct HoldState {
     held: CoreSet,
     /// The held cores whose state may have changed.
     used: CoreSet,
+    /// Those that are ready for the running batch's next command on one key ([`pipeline`]). Such
+    /// commands cannot change that. Any other command, and a new batch, resets it.
+    ready: CoreSet,
     transaction: Option<DirectTransaction>,
     /// The sessions that wait for cores, and those cores.
     awaiting_cores: Vec<ConnId>,
@@ -124,6 +127,12 @@ impl HoldState {
     #[inline]
     pub(crate) fn is_holding(&self) -> bool {
         !self.held.is_empty()
+    }
+
+    /// Lets the next command on each held core check that core again.
+    #[inline]
+    pub(crate) fn reset_ready(&mut self) {
+        self.ready = CoreSet::default();
     }
 
     /// As [`CoreAccess::may_ship`].
@@ -324,6 +333,7 @@ fn release_held(home: &mut Core, now: TurnTime) {
     }
     let hold = &mut home.hold;
     let used = std::mem::take(&mut hold.used);
+    hold.reset_ready();
     for id in std::mem::take(&mut hold.held).iter() {
         let deadline_us = hold.deadlines_us[id.index()];
         let (core, actions) = hold.held_core(id);

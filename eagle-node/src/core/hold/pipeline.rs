@@ -31,6 +31,7 @@ use crate::{
         tiering::{self, plan},
     },
     engine::{
+        durability::commit_gate::DurabilityLevel,
         execute::NoReply,
         request::{PipelineRole, RequestContext, RequestId, RequestMeta},
     },
@@ -110,26 +111,37 @@ pub(super) fn is_short(
 /// Whether a command can run on the core `to` now, which is then held.
 fn is_ready(home: &mut Core, session: &Session, context: &RequestContext<'_>, to: CoreId) -> bool {
     applies(home, context.meta.role)
-        && !session.options.source.is_replayed()
         && !session.replies.has_pending_effects()
         && context.args.bytes_len() <= sizes::DIRECT_BYTES_MAX.get()
+        && (home.hold.ready.contains(to) || prepare(home, session, to, context.now))
+}
+
+/// Holds a core and checks it, once for consecutive commands.
+fn prepare(home: &mut Core, session: &Session, to: CoreId, now: TurnTime) -> bool {
+    let is_ready = !session.options.source.is_replayed()
         && ExecutionPath::Hold.is_possible(home, session)
-        && try_hold(home, to, context.now)
-        && direct::prepare_core(home, to, context.now) == CoreReadiness::Ready
-        && !direct::awaits_unlock(home, to, session.conn)
-        && {
-            let core = direct::enter_core(home, to, false, context.now);
-            let RequestMeta { spec, db, role, .. } = context.meta;
-            // Without a stage, each commit is a write to the disk, which a message would share.
-            let commits_cheaply =
-                core.engine.shard.stage().is_some() || !core.engine.gate.commits_need_file_io();
-            core.engine.locks.is_empty()
-                && (role == PipelineRole::Mixed
-                    || (commits_cheaply || !spec.writes())
-                        && lending::is_short_on(core, spec, db, context.args))
-                && (!tiering::is_active(core)
-                    || plan::is_command_ready(&core.engine.shard, context))
-        }
+        && try_hold(home, to, now)
+        && direct::prepare_core(home, to, now) == CoreReadiness::Ready
+        && !direct::awaits_unlock(home, to, session.conn);
+    if is_ready {
+        direct::enter_core(home, to, false, now);
+        home.hold.ready.insert(to);
+    }
+    is_ready
+}
+
+/// Whether a command would wait for nothing on a held core, and is worth running there.
+#[inline]
+fn runs_at_once(core: &mut Core, context: &RequestContext<'_>) -> bool {
+    let RequestMeta { spec, db, role, .. } = context.meta;
+    // Without a stage, each commit is a write to the disk, which a message would share.
+    let commits_cheaply =
+        || core.engine.shard.stage().is_some() || !core.engine.gate.commits_need_file_io();
+    core.engine.locks.is_empty()
+        && (role == PipelineRole::Mixed
+            || (commits_cheaply() || !spec.writes())
+                && lending::is_short_on(core, spec, db, context.args))
+        && (!tiering::is_active(core) || plan::is_command_ready(&core.engine.shard, context))
 }
 
 /// Runs a command on another core, for which the session has credit. Returns false if it must be
@@ -159,6 +171,10 @@ fn execute(
     let (from, conn, mut reply) = (home.id, session.conn, std::mem::take(&mut home.reply_scratch));
     reply.clear();
     let core = core_at(home, to);
+    if !runs_at_once(core, context) {
+        home.reply_scratch = reply;
+        return false;
+    }
     let mut references = ReplyReferences::default();
     let executed = core.execute_referring((from, conn), context, &mut reply, &mut references);
     // The work of a holder does not make a core busy.
@@ -169,6 +185,7 @@ fn execute(
     let is_applied = !context.meta.spec.writes()
         || core.engine.is_written(core.engine.shard.log_position())
         || core.engine.commit_now(context.now);
+    let stays_ready = executed.is_ok() && !core.engine.gate.is_dirty(DurabilityLevel::Written);
     let mut position = executed.map(|executed| executed.durable_position);
     let deferred =
         position.iter_mut().flatten().find(|it| defers_replicas(context.meta.role, **it));
@@ -207,6 +224,9 @@ fn execute(
         Err(NoReply::Stalled | NoReply::NeedsOffload) => core.engine.shard.cancel_offload(),
     }
     collect_stream(home, to);
+    if !stays_ready {
+        home.hold.reset_ready();
+    }
     if reply.capacity() <= sizes::DIRECT_BYTES_MAX.get() {
         home.reply_scratch = reply;
     }

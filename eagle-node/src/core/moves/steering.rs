@@ -36,11 +36,13 @@ pub fn report_load(
     if own != before.own {
         shared.moves.set_load(core.id, own);
     }
+    shared.moves.set_pipelines(core.id, before.pipelines);
     let total = (0..core.cores).map(|id| u32::from(shared.moves.load(CoreId(id)))).sum();
     let may_gather = core.config.moves_connections && core.config.lends_cores;
     core.hold
         .load
         .update(own, total, || may_gather && shared.moves.gathering_core(core.id) == core.id);
+    core.hold.load.total_pipelines = shared.moves.total_pipelines();
     if core.hold.load.is_busy != before.is_busy {
         shared.holds.set_busy(core.id, core.hold.load.is_busy);
     }
@@ -149,7 +151,8 @@ fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
     }
     let may_hold = ExecutionPath::Hold.is_possible(core, session);
     let random = CoreId(core.rng.u16(..core.cores.min(core.hold.load.host.cpus)));
-    let node = CoreView { core, may_hold, random };
+    let pipelines = core.hold.load.pipelines_with(session.placement.pipeline_report);
+    let node = CoreView { core, may_hold, pipelines, random };
     let Some(decision) = session.placement.decide(&node, now.mono_us) else { return false };
     core.sessions.moves.shed_budget -= usize::from(decision.is_shed);
     super::start(core, session, decision.to, now);
@@ -160,6 +163,7 @@ fn end_window(core: &mut Core, session: &mut Session, now: TurnTime) -> bool {
 struct CoreView<'a> {
     core: &'a Core,
     may_hold: bool,
+    pipelines: Option<u32>,
     random: CoreId,
 }
 
@@ -178,6 +182,10 @@ impl NodeView for CoreView<'_> {
 
     fn gathering_core(&self) -> Option<CoreId> {
         self.may_hold.then(|| self.core.shared.moves.gathering_core(self.core.id))
+    }
+
+    fn pipelines(&self) -> Option<u32> {
+        self.pipelines
     }
 
     fn shed_candidate(&self) -> Option<CoreId> {

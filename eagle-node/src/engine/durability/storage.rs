@@ -95,6 +95,8 @@ pub(crate) struct StorageOperations {
     punching_bytes: u64,
     /// Whether a reply of the next commit waits only for the write.
     is_next_write_awaited: bool,
+    /// The turn has made a commit. A pipeline on several shards makes one for each write.
+    has_committed: bool,
     /// A client or the node needs the log synced up to here.
     sync_wanted_to: LogPosition,
     /// The same without the syncs for other cores, which need no transaction to be stable.
@@ -229,6 +231,9 @@ impl ShardEngine {
             self.commit_before_output();
         } else if !self.gate.has_failed() && !self.is_loading() {
             self.commit_turn(now);
+            if std::mem::take(&mut self.storage.has_committed) {
+                self.shard.after_commits();
+            }
             self.begin_write(now, actions);
             self.begin_sync(now, actions);
         } else if self.gate.has_failed() {
@@ -343,7 +348,7 @@ impl ShardEngine {
             return;
         }
         let committed = self.shard.commit_without_write(uses_stage);
-        storage.is_next_write_awaited = false;
+        (storage.is_next_write_awaited, storage.has_committed) = (false, true);
         storage.committed_to = committed.position;
         self.gate.begin_commit(committed.position, self.shard.log_position());
         if committed.is_written {
