@@ -18,7 +18,7 @@ use std::{
 };
 
 use eagle_pmem::TransactionId;
-use eagle_resp::{Args, OwnedArgs};
+use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
 use super::{
@@ -157,19 +157,91 @@ pub(crate) fn change_in_cluster(
             Err(ClusterChangeError::Refused(reply)) if reply == redefined => continue,
             result => result?,
         }
-        let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
-        shared.adopt_index_definitions();
-        let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
-        // An empty request is answered once the node knows this version of the topology.
-        let others = others.map(|node| (node, OwnedArgs::default())).collect();
-        if let Err(reason) =
-            query_nodes(cluster, others, view.topology.version(), PROPAGATION_TIMEOUT_MS)
-        {
-            tracing::debug!("a node has not received the index definitions yet: {reason}");
+        if !await_propagation(shared, cluster)? && args.iter().any(|arg| is_keyword(arg, SKIP)) {
+            scan_everywhere(shared, cluster, &args[1])?;
         }
         return Ok(number);
     }
     Err(ClusterChangeError::from(TopologyError::DefinitionsChanged).into())
+}
+
+/// Options of `FT.CREATE` that are followed by one value, and by a counted list.
+const VALUE_OPTIONS: &str =
+    "ON FILTER LANGUAGE LANGUAGE_FIELD SCORE SCORE_FIELD PAYLOAD_FIELD INDEXALL TEMPORARY";
+const LIST_OPTIONS: &str = "PREFIX STOPWORDS";
+
+const SKIP: &str = "SKIPINITIALSCAN";
+
+/// Waits for a short time until the other nodes know the definitions. Returns whether all do.
+fn await_propagation(
+    shared: &SharedState,
+    cluster: &ClusterHandle,
+) -> Result<bool, DefinitionChangeError> {
+    let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
+    shared.adopt_index_definitions();
+    let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
+    // An empty request is answered once the node knows this version of the topology.
+    let others = others.map(|node| (node, OwnedArgs::default())).collect();
+    let result = query_nodes(cluster, others, view.topology.version(), PROPAGATION_TIMEOUT_MS);
+    if let Err(reason) = &result {
+        tracing::debug!("a node has not received the index definitions yet: {reason}");
+    }
+    Ok(result.is_ok())
+}
+
+/// Takes back the `SKIPINITIALSCAN` options of an index. A primary that learns of one after it has
+/// been acknowledged would also skip the documents that were written in between.
+fn scan_everywhere(
+    shared: &SharedState,
+    cluster: &ClusterHandle,
+    name: &[u8],
+) -> Result<(), DefinitionChangeError> {
+    let redefined = TopologyError::DefinitionsChanged.to_string();
+    for _ in 0..ATTEMPTS_MAX {
+        let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
+        shared.adopt_index_definitions();
+        let catalog = shared.index_definitions.load().clone();
+        let scanning = |command: &OwnedArgs| -> OwnedArgs {
+            let mut words = Vec::from_iter(command.as_args());
+            if catalog.index_id(words[1]) == catalog.index_id(name) {
+                remove_skip_option(&mut words);
+            }
+            words.into_iter().collect()
+        };
+        let commands = Vec::from_iter(catalog.cluster_commands().iter().map(scanning));
+        let commands = IndexDefinitions::encode_commands(&commands);
+        let base_version = view.topology.definitions().version();
+        let entry = TopologyEntry::SetDefinitions { base_version, commands };
+        match cluster.submit_change(ClusterChange::Propose(entry)) {
+            Err(ClusterChangeError::Refused(reply)) if reply == redefined => continue,
+            result => result?,
+        }
+        shared.adopt_index_definitions();
+        return Ok(());
+    }
+    Err(ClusterChangeError::from(TopologyError::DefinitionsChanged).into())
+}
+
+/// Removes `SKIPINITIALSCAN` from a command that a catalog has produced.
+pub(crate) fn remove_skip_option(words: &mut Vec<&[u8]>) {
+    let is_among = |word: &[u8], known: &str| known.split(' ').any(|known| is_keyword(word, known));
+    match words[..] {
+        [b"ft.synupdate", _, _, option, _, ..] if is_keyword(option, SKIP) => _ = words.remove(3),
+        [b"ft._createifnx" | b"ft.alter", ..] => {
+            let mut at = 2;
+            while let Some(word) = words.get(at).filter(|word| !is_keyword(word, "SCHEMA")) {
+                if is_keyword(word, SKIP) {
+                    words.remove(at);
+                } else if is_among(word, LIST_OPTIONS) {
+                    let count = words.get(at + 1).and_then(|count| parse_u64(count)).unwrap_or(0);
+                    at = at.saturating_add(2).saturating_add(count as usize);
+                } else {
+                    at += 1 + usize::from(is_among(word, VALUE_OPTIONS));
+                }
+            }
+        }
+        _ => {}
+    }
 }
 
 /// Has all primaries delete the documents of the index with this name and ID. That cannot be

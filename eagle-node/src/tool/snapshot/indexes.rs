@@ -6,9 +6,8 @@
 
 use std::{fs::File, path::Path};
 
-use eagle_resp::{OwnedArgs, number::parse_u64, words::push_quoted};
+use eagle_resp::{OwnedArgs, words::push_quoted};
 use eagle_shard::{
-    command::args::is_keyword,
     rdb::{
         AUX_SEARCH,
         snapshot::{KeyContent, RdbError, RdbItem, RdbParser},
@@ -16,12 +15,10 @@ use eagle_shard::{
     search::IndexCatalog,
 };
 
-use crate::tool::{ToolError, ToolResult, print_diagnostic};
-
-/// Options of `FT.CREATE` that are followed by one value, and by a counted list.
-const VALUE_OPTIONS: &str =
-    "ON FILTER LANGUAGE LANGUAGE_FIELD SCORE SCORE_FIELD PAYLOAD_FIELD INDEXALL TEMPORARY";
-const LIST_OPTIONS: &str = "PREFIX STOPWORDS";
+use crate::{
+    datadir::index_definitions::remove_skip_option,
+    tool::{ToolError, ToolResult, print_diagnostic},
+};
 
 /// Returns the output and the exit code, which is 1 if the commands are incomplete.
 pub(super) fn run(path: &Path) -> ToolResult {
@@ -62,15 +59,9 @@ fn index_commands(file: File) -> Result<(String, Vec<String>), RdbError> {
 /// there before the index.
 fn line(command: &OwnedArgs) -> String {
     let mut words: Vec<&[u8]> = command.as_args().iter().collect();
+    remove_skip_option(&mut words);
     let mut text = match words.first().copied().unwrap_or_default() {
-        b"ft._createifnx" => {
-            remove_skip_option(&mut words);
-            b"FT.CREATE".to_vec()
-        }
-        b"ft.synupdate" if words.len() > 4 && is_keyword(words[3], "SKIPINITIALSCAN") => {
-            words.remove(3);
-            b"FT.SYNUPDATE".to_vec()
-        }
+        b"ft._createifnx" => b"FT.CREATE".to_vec(),
         name => name.to_ascii_uppercase(),
     };
     for word in words.iter().skip(1) {
@@ -83,19 +74,4 @@ fn line(command: &OwnedArgs) -> String {
         }
     }
     String::from_utf8_lossy(&text).into_owned() + "\n"
-}
-
-fn remove_skip_option(create: &mut Vec<&[u8]>) {
-    let is_among = |word: &[u8], known: &str| known.split(' ').any(|known| is_keyword(word, known));
-    let mut at = 2;
-    while let Some(word) = create.get(at).filter(|word| !is_keyword(word, "SCHEMA")) {
-        if is_keyword(word, "SKIPINITIALSCAN") {
-            create.remove(at);
-        } else if is_among(word, LIST_OPTIONS) {
-            let count = create.get(at + 1).and_then(|count| parse_u64(count)).unwrap_or(0);
-            at = at.saturating_add(2).saturating_add(count as usize);
-        } else {
-            at += 1 + usize::from(is_among(word, VALUE_OPTIONS));
-        }
-    }
 }

@@ -155,6 +155,27 @@ fn searches_are_complete_or_fail_while_primaries_change() {
 }
 
 #[test]
+fn an_index_that_a_node_may_learn_late_skips_no_document() {
+    // A suspended node cannot confirm the definition, so all nodes index the existing keys.
+    let cluster = cluster_with_documents();
+    cluster.await_voters(3);
+    cluster.nodes[2].process.signal("STOP");
+    for line in [
+        "FT._CREATEIFNX late SKIPINITIALSCAN SCHEMA t TAG",
+        "FT.SYNUPDATE i birds SKIPINITIALSCAN eagle hawk",
+    ] {
+        retry_until_ok(&cluster, 1, &Vec::from_iter(line.split(' ')));
+    }
+    cluster.nodes[2].process.signal("CONT");
+    for (index, query) in [("late", "*"), ("i", "hawk")] {
+        wait_until(&cluster, "it finds all documents", || {
+            let reply = cluster.connect(0).call(&["FT.SEARCH", index, query, "LIMIT", "0", "0"]);
+            reply == RespValue::Array(vec![RespValue::Integer(DOCUMENTS as i64)])
+        });
+    }
+}
+
+#[test]
 fn no_documents_are_dropped_while_slots_move() {
     // The target is suspended, so the migration lasts.
     let cluster = cluster_with_documents();
