@@ -540,7 +540,8 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_stat(text, metrics, &stats::MOVED_CONNECTIONS);
     write_stat(text, metrics, &stats::PIPELINE_ORDER_WAITS);
     write_stat(text, metrics, &stats::PIPELINE_REPEATED_READS);
-    write_stat(text, metrics, &stats::LOCKED_SEARCHES);
+    write_stat(text, metrics, &stats::SEARCH_REPEATS);
+    write_stat(text, metrics, &stats::SEARCH_WRITE_WAITS);
     write_stat(text, metrics, &stats::SHIPPED_TRANSACTIONS);
     for (reason, count) in &metrics.stats.lock_fallbacks {
         write_field(text, &format!("lock_fallbacks_{reason}"), count);

@@ -460,6 +460,7 @@ impl Core {
             }
             if self.waits_for_earlier_work(session, row, now)
                 || self.waits_for_frozen_slots(session, row, resolved.key)
+                || self.waits_for_searches(session, row, args, now)
             {
                 return DispatchFlow::Wait;
             }

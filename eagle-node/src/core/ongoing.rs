@@ -34,8 +34,6 @@ pub(crate) struct OngoingWork {
     pub(crate) is_dropping_idle_index: bool,
     /// The client whose running `EXEC` or script has flushed the definitions of search indexes.
     pub(crate) flushing_client: Option<ConnId>,
-    /// The last search that has met a transaction.
-    pub(crate) search_conflict: Option<super::search::isolation::RecentConflict>,
     /// Fan-outs: commands that wait for responses from other cores or for a job.
     pub fan_outs: FanOutTable,
     /// Commands and clients that wait for an event of this core.

@@ -11,6 +11,7 @@ use eagle_shard::{
     call::Call,
     command::list::lmove::blocks_for_one_item,
     keyspace::change::EventClass,
+    search::SearchedData,
     shard::{ExecOptions, Shard},
     spec::{CommandGroup, CommandTraits},
 };
@@ -23,7 +24,6 @@ use crate::{
         request::{ReplyUse, RequestContext, RequestMeta},
     },
     origin::ClientId,
-    shared::searched_writes::SearchedData,
 };
 
 /// The result of a command that produced a reply.
@@ -71,24 +71,13 @@ fn shard_call<'a>(context: &RequestContext<'a>, out: &'a mut Vec<u8>) -> Call<'a
     }
 }
 
-/// Whether a command may be one of several changes that must be seen together.
-#[inline(always)]
-fn is_one_of_several_writes(RequestContext { meta, args, .. }: &RequestContext<'_>) -> bool {
-    meta.spec.writes()
-        && (meta.scope.is_locked() || meta.spec.route.is_multi_key() && args.len() > 2)
-}
-
 impl ShardEngine {
-    /// Tells running searches of such a write, if it has changed what they read.
+    /// Tells running searches of a write that may change what they read.
     #[inline]
-    fn count_searched_write(&self, context: &RequestContext<'_>, (documents, labels): (u64, u64)) {
-        let (now, shard) = (self.shard.searched_changes(), (self.id, self.cores));
-        let (RequestContext { meta, args, .. }, counts) = (*context, &self.shared.searched_writes);
-        if now.0 != documents && !(meta.source.is_replayed() && counts.replays_separate_writes()) {
-            counts.add(shard, SearchedData::Documents);
-        }
-        if now.1 != labels || self.shard.has_used_labelled_key(meta.spec, meta.db, args) {
-            counts.add(shard, SearchedData::Series);
+    fn count_searched_write(&self, RequestContext { meta, args, .. }: &RequestContext<'_>) {
+        let data = self.shard.searched_data_of(meta.spec, meta.db, *args);
+        if data != SearchedData::NONE {
+            self.shared.searched_writes.add((self.id, self.cores), data);
         }
     }
 
@@ -110,19 +99,22 @@ impl ShardEngine {
         let lock_holder = client.filter(|_| context.meta.scope.is_locked());
         // `Some` if its log records are part of a two-phase commit.
         let transaction = self.begin_command(client, context.meta.spec);
-        if let Some(client) = lock_holder
-            && context.meta.spec.writes()
-        {
-            self.shard.set_must_finish(self.must_finish(client));
+        if let Some(client) = lock_holder {
+            let must_finish = context.meta.spec.writes() && self.must_finish(client);
+            self.shard.set_transaction_rules(must_finish, context.meta.follows_other_writes());
         }
         let first_change = self.begin_isolation_check();
-        let searched = is_one_of_several_writes(context).then(|| self.shard.searched_changes());
+        if context.meta.spec.writes() {
+            self.count_searched_write(context);
+        }
         let block_ms = run(&mut self.shard, &mut call, options);
-        searched.into_iter().for_each(|before| self.count_searched_write(context, before));
         if let Some(first) = first_change {
             self.assert_is_isolated(client, context, call.reply.out.get(reply_start), first);
         }
-        self.shard.set_must_finish(false);
+        if let Some(client) = lock_holder {
+            self.shard.set_transaction_rules(false, false);
+            self.promise_prepared_space(client);
+        }
         self.end_command(transaction);
         if self.shard.has_changes() {
             self.collect_own_changes(context, (&call.reply, reply_start), lock_holder);

@@ -97,15 +97,24 @@ impl ShardEngine {
         self.transactions.admitted.get(&client).is_none_or(|size| !size.may_fail)
     }
 
+    /// Keeps the space that a step of a client's command has prepared, until the command ends.
+    #[inline]
+    pub(super) fn promise_prepared_space(&mut self, client: ClientId) {
+        if let bytes @ 1.. = self.shard.promise_prepared_space() {
+            self.transactions.admitted.entry(client).or_default().bytes += bytes;
+        }
+    }
+
     /// Handles a transaction that has begun and outgrown the disk. There is no undo, so the shard
     /// stops committing as after a disk error, and the server restarts to drop the transaction.
     /// It then refuses the retries.
     ///
     /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
-    /// again. There only the command fails.
+    /// again. There only the command fails. So does a command whose only write this is.
     #[cold]
     pub(super) fn abort_for_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
         if !self.must_finish(client)
+            || !context.meta.follows_other_writes()
             || self.shard.evicts_all_keys()
             || context.meta.source.is_replayed()
             || !self.gate.commits_need_file_io() && !self.shard.persistence_domain().is_dax()

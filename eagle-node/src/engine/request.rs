@@ -1,6 +1,6 @@
 //! What a shard is asked to do: a request, its metadata and its scope.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use eagle_resp::{Args, Protocol};
 use eagle_shard::{
@@ -8,16 +8,16 @@ use eagle_shard::{
     dash::{HashedKey, KeyHash},
     memory::write_size::WriteSize,
     offload::SourceView,
-    search::ShardRequest,
+    search::{SearchedData, ShardRequest},
     spec::CommandSpec,
 };
 
 use crate::{
     acl::AclUser,
     engine::durability::commit_gate::DurabilityLevel,
-    origin::{ConnId, PeerAddr, TurnTime},
+    origin::{ConnId, CoreId, PeerAddr, TurnTime},
     script::{ScriptFlags, ScriptJob},
-    shared::{client_memory::SharedCopy, holds::pin_count::PinGuard},
+    shared::{SharedState, client_memory::SharedCopy, holds::pin_count::PinGuard},
     table::CommandRow,
 };
 
@@ -130,7 +130,7 @@ pub struct RequestMeta {
     /// finds, because replicas would use them when they run that command.
     pub is_step_of_write: bool,
     /// It is one of several writes of a command. The limit on cold records must not refuse it,
-    /// because the others may have run.
+    /// and a lack of space must undo the others, because they may have run.
     pub is_partial_write: bool,
     /// It is a step that fetches values, and is resent if its response is truncated for lack of
     /// memory.
@@ -173,6 +173,14 @@ pub struct RequestMeta {
 }
 
 impl RequestMeta {
+    /// Whether writes that it depends on may have taken effect: it belongs to an `EXEC` or a
+    /// script, or is one of the writing steps of a command. Otherwise it can fail by itself.
+    #[inline]
+    pub(crate) fn follows_other_writes(&self) -> bool {
+        matches!(self.scope, RequestScope::Transaction | RequestScope::Part)
+            || self.is_partial_write
+    }
+
     /// The time against which it checks key expiry.
     #[inline]
     pub(crate) fn effective_time(&self, now: TurnTime) -> TurnTime {
@@ -355,6 +363,8 @@ pub enum RequestKind {
     Unwatch,
     /// Check the memory budget, and evict if memory is short. No response.
     ReclaimMemory,
+    /// Resume the clients whose writes wait for a search. No response.
+    SearchEnded,
     /// Resume the connection, which has moved to the receiving core. No response.
     ResumeMoved,
     /// Record in the ACL log that the shard has denied this command. No response.
@@ -452,6 +462,7 @@ impl RequestKind {
                 | Self::StopWaiting
                 | Self::EndWakeup
                 | Self::ReclaimMemory
+                | Self::SearchEnded
                 | Self::ResumeMoved
                 | Self::LogDenial
                 | Self::CacheScript
@@ -510,6 +521,32 @@ pub struct SearchPart {
     pub(crate) request: ShardRequest,
     /// It is probably quick, since the part of the client's own shard was.
     pub(crate) is_short: bool,
+    /// Set if the search checks that no write comes between its steps.
+    pub(crate) first_reads: Option<Arc<FirstReads>>,
+}
+
+/// For each shard, the count of writes to a search's data when the search first read there.
+#[derive(Debug)]
+pub(crate) struct FirstReads {
+    pub(crate) data: SearchedData,
+    pub(crate) counts: Box<[OnceLock<u64>]>,
+}
+
+impl FirstReads {
+    fn count(&self, shared: &SharedState, id: CoreId) -> u64 {
+        shared.searched_writes.count((id, self.counts.len() as u16), self.data)
+    }
+
+    /// Called on a shard before each step of the search.
+    pub(crate) fn record(&self, shared: &SharedState, id: CoreId) {
+        self.counts[id.index()].get_or_init(|| self.count(shared, id));
+    }
+
+    /// Whether a shard has had a write since.
+    pub(crate) fn is_outdated(&self, shared: &SharedState) -> bool {
+        let mut shards = (0..).map(CoreId).zip(&self.counts);
+        shards.any(|(id, first)| first.get().is_some_and(|it| *it != self.count(shared, id)))
+    }
 }
 
 /// The part of a shipped request that is not in its arguments or metadata.

@@ -4,7 +4,8 @@
 //! take ([`super::free_space`]). A reservation fails only if it is much larger than admission knew.
 //! A single command has then changed nothing, and is admitted again with that size. A transaction
 //! is dropped by a restart, so a handler must not reserve more for its arguments than [`WriteSize`]
-//! announces.
+//! announces. A command on several shards that may write more measures that in a first step
+//! ([`Shard::prepare_space_for_step`]).
 
 use eagle_pmem::RecordSizes;
 
@@ -64,9 +65,9 @@ impl Shard {
 
     /// Reserves a generous bound for a command whose steps reserve their own space, so that none of
     /// them fails. A transaction that is dropped as a whole if one does needs no such bound, and
-    /// must not be dropped because of it.
+    /// must not be dropped because of it. A part of a command on several shards has prepared it.
     pub(crate) fn reserve_for_steps(&mut self, bytes: usize) -> Result<(), Error> {
-        if self.space.must_finish
+        if self.space.fails_by_restart
             && !(self.config.is_memory_only || self.is_replica || self.evicts_all_keys())
         {
             return Ok(());
@@ -96,10 +97,11 @@ impl Shard {
         (self.space.command, self.space.shortage) = (Some(spec), None);
     }
 
-    /// Sets whether commands belong to a transaction that has begun, and so may use the margin.
+    /// Sets whether commands belong to a transaction that has begun, and so may use the margin, and
+    /// whether only a restart can undo that transaction if one of them lacks space.
     #[inline]
-    pub fn set_must_finish(&mut self, must_finish: bool) {
-        self.space.must_finish = must_finish;
+    pub fn set_transaction_rules(&mut self, must_finish: bool, fails_by_restart: bool) {
+        (self.space.must_finish, self.space.fails_by_restart) = (must_finish, fails_by_restart);
     }
 
     /// Reserves space for the tombstones of all that a write command names.

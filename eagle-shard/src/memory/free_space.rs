@@ -69,6 +69,10 @@ pub(crate) struct SpaceAccount {
     pub(super) command: Option<&'static CommandSpec>,
     /// It belongs to a transaction that has begun.
     pub(crate) must_finish: bool,
+    /// If it lacks space, the writes before it are undone too, by a restart.
+    pub(super) fails_by_restart: bool,
+    /// What the last step has prepared for a later one, in bytes.
+    pub(super) prepared_bytes: usize,
     /// Expired fields are being removed, whichever command has found them.
     pub(crate) is_expiring: bool,
     /// What the command needs, if one of its reservations has failed.
@@ -177,12 +181,21 @@ impl Shard {
     }
 
     /// Makes sure that a command which has locked its keys can append this many bytes of short
-    /// records in a later step. The pool grows if it must.
+    /// records in a later step. The pool grows if it must. The owner keeps other writers from that
+    /// space with [`Self::promise_prepared_space`].
+    ///
+    /// A command within an `EXEC` or a script prepares nothing, because a bound that is too
+    /// generous must not make it fail.
     ///
     /// # Errors
     /// They would take space from the margin.
     pub(crate) fn prepare_space_for_step(&mut self, bytes: usize) -> Result<(), Error> {
-        if self.config.is_memory_only || self.log.fits_open_extent(bytes) {
+        if self.config.is_memory_only || self.space.fails_by_restart || bytes == 0 {
+            return Ok(());
+        }
+        // Promises count twice, and this is a bound already.
+        self.space.prepared_bytes = bytes.div_ceil(2);
+        if self.log.fits_open_extent(bytes + 2 * self.space.promised_bytes) {
             return Ok(());
         }
         let write = WriteSize { bytes, ..WriteSize::short(SpaceClass::MayGrow) };
@@ -192,6 +205,21 @@ impl Shard {
         let missing = needed.saturating_sub(self.log.extents_left());
         let fits = missing == 0 || self.log.grow_now(missing) && self.leaves_margin(write);
         if fits { Ok(()) } else { Err(self.out_of_space_error()) }
+    }
+
+    /// Adds what the last step has prepared to the promised space. Returns the bytes that
+    /// [`Self::release_transaction`] must get in addition.
+    #[inline]
+    pub fn promise_prepared_space(&mut self) -> usize {
+        let bytes = std::mem::take(&mut self.space.prepared_bytes);
+        self.space.promised_bytes += bytes;
+        bytes
+    }
+
+    /// Whether the pool may be unable to grow by much.
+    #[must_use]
+    pub fn is_disk_low(&self) -> bool {
+        self.log.is_disk_low()
     }
 
     #[inline]

@@ -34,6 +34,7 @@ mod index;
 mod persistence;
 mod query;
 mod schema;
+mod searched_data;
 mod text;
 mod vector;
 
@@ -53,6 +54,7 @@ pub(crate) use index::varint;
 pub use persistence::{file::verify_index_file, restore::IndexLoader, save::UnsavedIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;
+pub use searched_data::SearchedData;
 pub(crate) use vector::{
     distance::dot_bytes,
     element_graph::{ElementGraph, GraphParams, GraphView},

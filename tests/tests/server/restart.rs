@@ -120,7 +120,8 @@ fn the_retry_of_a_dropped_transaction_is_refused_on_each_path() {
         let bits = format!(
             "MULTI;INCR {count};SETRANGE {large} 30000000 v;BITOP NOT {large} {large};EXEC"
         );
-        for lines in [format!("MULTI;INCR {count};GET {large};{script};EXEC"), script, bits] {
+        let queued = script.replacen("--", "--queued", 1);
+        for lines in [format!("MULTI;INCR {count};GET {large};{queued};EXEC"), script, bits] {
             let requests: Vec<_> = lines.split(';').map(words).collect();
             let run_id = |mut to: Connection| {
                 let info = to.text("INFO server");
@@ -141,6 +142,32 @@ fn the_retry_of_a_dropped_transaction_is_refused_on_each_path() {
             assert_eq!(connect(&server).text("DBSIZE"), "2");
         }
     }
+}
+
+#[test]
+fn a_script_restarts_the_server_only_once() {
+    // It first runs in an `EXEC`, as in a pipeline of many clients. The retries have other keys.
+    const SCRIPT: &str =
+        "redis.call('set',KEYS[1],1)redis.call('set',KEYS[1],('v'):rep(1000):rep(30000))";
+    let server = ServerProcess::eagledb(&["--shards", "2"]);
+    let limit = Rlimit { current: Some(20 << 20), maximum: Some(20 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    let run = |lines: String| {
+        connect(&server).pipeline(&Vec::from_iter(lines.split(';').map(words))).map(|it| show(&it))
+    };
+    assert_eq!(run(format!("MULTI;INCR n;EVAL {SCRIPT} 1 a;EXEC")), None);
+    await_restart(&server);
+    let name = run(format!("SCRIPT LOAD {SCRIPT}")).expect("a name").to_uppercase();
+    for lines in [
+        format!("EVAL {SCRIPT} 1 b"),
+        format!("EVALSHA {name} 1 c"),
+        format!("MULTI;INCR m;EVAL {SCRIPT} 1 d;EXEC"),
+        format!("MULTI;INCR m;EVALSHA {name} 1 e;EXEC"),
+    ] {
+        let reply = run(lines.clone()).expect("no restart");
+        assert!(reply.contains("not fit before"), "{lines}: {reply}");
+    }
+    assert_eq!(connect(&server).text("DBSIZE"), "0");
 }
 
 #[test]

@@ -118,7 +118,6 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
 /// Faults of the server that are not fixed yet, by the ingredients that show them. A world that has
 /// all of a row loses the last one, unless `EAGLE_SWARM_KNOWN` is set. A release has no row here.
 const KNOWN_FAULTS: &[(&str, &str)] = &[
-    ("shards concurrent-queries", "a query sees a write, but not an earlier one to another shard"),
     ("shards unsynced-power-loss flushes", "each shard loses its own last writes"),
     (
         "shards definitions-in-transactions",

@@ -90,7 +90,7 @@ impl CommandPipeline {
     pub(crate) fn replay_batch<'r>(
         &mut self,
         requests: impl Iterator<Item = (&'r [u8], Option<CoreId>)>,
-        (count, is_separate): (usize, bool),
+        count: usize,
     ) -> Result<(), PipelineError> {
         debug_assert!(self.out.is_empty(), "earlier requests were flushed");
         self.replay.is_in_batch = true;
@@ -103,7 +103,7 @@ impl CommandPipeline {
         self.replay.is_in_batch = false;
         // All of them may have been skipped.
         if !self.out.is_empty() {
-            stream_batch::wrap(&mut self.out, count, &parts, is_separate);
+            stream_batch::wrap(&mut self.out, count, &parts);
         }
         Ok(())
     }

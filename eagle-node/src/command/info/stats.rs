@@ -317,9 +317,12 @@ stat_table! {
     PIPELINE_REPEATED_READS = stat(|s| s.stats.pipeline_repeated_reads)
         .info("pipeline_repeated_reads").core_counter("eagle_pipeline_repeated_reads_total",
             "Pipelined reads that ran again, because the key of an earlier one had changed.");
-    LOCKED_SEARCHES = stat(|s| s.stats.locked_searches).info("locked_searches")
-        .core_counter("eagle_locked_searches_total",
-            "Searches that made writers wait, because transactions were changing their keys.");
+    SEARCH_REPEATS = stat(|s| s.stats.search_repeats).info("search_repeats")
+        .core_counter("eagle_search_repeats_total",
+            "Searches that ran again, because a write had changed their data.");
+    SEARCH_WRITE_WAITS = stat(|s| s.stats.search_write_waits).info("search_write_waits")
+        .core_counter("eagle_search_write_waits_total",
+            "Writes that waited for a search of the data that they change.");
     MOVED_CONNECTIONS = stat(|s| s.stats.moved_connections).info("moved_connections")
         .core_counter("eagle_moved_connections_total",
             "Connections that moved from this thread to another.");

@@ -30,6 +30,8 @@ pub(crate) enum WakeOn {
     EndOfTurn,
     /// A pause ends, or the node learns whether it serves the command's slot.
     PauseEnds,
+    /// No search keeps the client's write waiting any more.
+    SearchEnds,
     /// Each turn checks whether the command's snapshot has ended.
     SnapshotEnds,
     /// No snapshot is in progress, so the final one can start.

@@ -271,6 +271,13 @@ impl Core {
         self.ongoing.schedule_memory_retry(now);
     }
 
+    /// The same at this time, or with an earlier retry.
+    pub(crate) fn retry_command_at(&mut self, index: u32, due_us: u64) {
+        self.ongoing.parked.add_command(WakeOn::Retry, index);
+        let retry_us = &mut self.ongoing.memory_retry_us;
+        *retry_us = Some(retry_us.map_or(due_us, |earlier| earlier.min(due_us)));
+    }
+
     /// Retries the commands that wait for memory, if the retry is due.
     #[inline]
     pub(crate) fn retry_memory_waiters(&mut self, now: TurnTime) {

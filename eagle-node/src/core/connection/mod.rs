@@ -79,6 +79,8 @@ pub enum StopReason {
     AwaitsCores,
     /// Commands are paused.
     Paused,
+    /// Its write waits for a search (`core::search::isolation`).
+    AwaitsSearch,
     /// The current snapshot has to end first.
     AwaitsSnapshot,
     /// It is about to move to another core ([`crate::core::moves`]).
@@ -176,6 +178,8 @@ pub struct Session<Script = Option<Box<ScriptRun>>> {
     pub(super) accounting: SessionAccounting,
     /// Memory of its running search and its open cursors, which have separate limits.
     pub(super) search_memory: Option<MemoryCounter>,
+    /// Its next write has waited for a search.
+    pub(super) has_waited_for_search: bool,
     pub(super) stop_reason: StopReason,
     /// How long its next transaction has waited to run without key locks.
     pub(super) hold_waits: HoldWaits,
@@ -210,7 +214,7 @@ impl<Script> Session<Script> {
             replica_handshake subscriptions watched_keys is_addressed placement activity
             output_timers accounting search_memory stop_reason hold_waits close_state socket
             has_dropped_documents dropped_index turn lists decoder input value_streamed_to_log
-            replies order
+            replies order has_waited_for_search
         )
     }
 }
@@ -268,6 +272,7 @@ impl Session {
             accounting: SessionAccounting::default(),
             search_memory: None,
             stop_reason: StopReason::None,
+            has_waited_for_search: false,
             hold_waits: HoldWaits::default(),
             close_state: CloseState::Open,
             socket: SocketState::default(),

@@ -143,6 +143,11 @@ impl<'a> DirectCommand<'a> {
         self.keys().any(|(_, id, key)| core_at(self.home, id).engine.shard.has_large_value(db, key))
     }
 
+    /// Whether the pool of one of its shards may be unable to grow by much.
+    pub(crate) fn is_disk_low(&mut self) -> bool {
+        self.plan.cores().iter().any(|id| core_at(self.home, id).engine.shard.is_disk_low())
+    }
+
     /// Whether it should be offloaded, which takes locks.
     pub(crate) fn is_long(&mut self) -> bool {
         let RequestContext { meta: RequestMeta { spec, db, .. }, args, now, .. } = *self.context;

@@ -437,8 +437,9 @@ pub(super) fn call(
     if context.meta.durability == DurabilityLevel::Synced && to != home.id {
         return call_synced(home, to, context, keys, (out, references));
     }
-    let (client, step) =
+    let (client, mut step) =
         (Some((home.id, current(home).conn)), context.in_scope(RequestScope::Step));
+    step.meta.is_partial_write = context.meta.follows_other_writes();
     let mut execute = |core: &mut Core, sources: &[KeySource<'_>]| {
         core.engine.shard.prefetched_keys.extend_from_slice(keys.hashes);
         let executed = core.admit_and_execute(

@@ -118,8 +118,10 @@ pub struct CoreStats {
     pub pipeline_order_waits: u64,
     /// Pipelined reads that ran again, because the key of an earlier one had changed.
     pub pipeline_repeated_reads: u64,
-    /// Searches that locked all keys, so as to see whole transactions.
-    pub locked_searches: u64,
+    /// Searches that ran again, because a write had changed their data.
+    pub search_repeats: u64,
+    /// Writes that waited for a search.
+    pub search_write_waits: u64,
     /// Connections that have moved from this core to another.
     pub moved_connections: u64,
     /// Scripts and transactions that were sent to the core of their keys as one request.
@@ -163,7 +165,8 @@ impl Default for CoreStats {
             direct_transactions: 0,
             pipeline_order_waits: 0,
             pipeline_repeated_reads: 0,
-            locked_searches: 0,
+            search_repeats: 0,
+            search_write_waits: 0,
             moved_connections: 0,
             shipped_transactions: 0,
             commands: vec![CommandStats::default(); table::row_count()],
@@ -185,7 +188,7 @@ impl CoreStats {
             evicted_clients closed_by_input_limit reads writes turns turns_ns bytes_in bytes_out
             all_shards_script_ns
             peer_requests_served all_shards_locks lent_turns direct_transactions moved_connections
-            pipeline_order_waits pipeline_repeated_reads locked_searches
+            pipeline_order_waits pipeline_repeated_reads search_repeats search_write_waits
             shipped_transactions);
         add_each(&mut self.acl_denials, &other.acl_denials);
         for (command, addend) in self.commands.iter_mut().zip(&other.commands) {

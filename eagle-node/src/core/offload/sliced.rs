@@ -183,7 +183,7 @@ impl Core {
         (spec, args): (&'static CommandSpec, &OwnedArgs),
         now: TurnTime,
     ) {
-        let meta = RequestMeta { spec, scope: RequestScope::Step, ..meta };
+        let meta = RequestMeta { spec, scope: RequestScope::Step, is_partial_write: true, ..meta };
         let now = TurnTime { unix: work.command.request.now, ..now };
         let (context, mut reply) = (meta.with_args(args.as_args(), now), Vec::new());
         // A step neither waits nor is truncated, and the end of the command awaits durability.

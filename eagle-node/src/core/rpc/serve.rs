@@ -334,6 +334,7 @@ impl Core {
             }
             // The budget is checked at the end of each turn anyway.
             RequestKind::ReclaimMemory => {}
+            RequestKind::SearchEnded => self.wake_parked(WakeOn::SearchEnds, now),
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
             RequestKind::LogDenial => _ = self.denial_reply(request.conn, &meta, args, now),
             RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
@@ -535,6 +536,7 @@ impl Core {
         let executed = match &request.search {
             None => self.execute_referring(client, context, &mut bytes, &mut references),
             Some(part) => {
+                part.first_reads.iter().for_each(|reads| reads.record(&self.shared, self.id));
                 let search = |shard: &mut Shard, call: &mut Call<'_>, options| {
                     shard.execute_search(&part.request, call, options);
                     None

@@ -9,9 +9,9 @@
 //!   other nodes: a job ─▶ the cluster thread ─▶ #search there, as from a client ─▶ all its shards
 //! ```
 //!
-//! A search locks nothing, unless it meets a transaction ([`isolation`]). Each shard starts once no
-//! transaction holds its keys. A long search runs in several rounds, and the cores serve other
-//! clients in between. In a cluster, it is repeated if keys move meanwhile ([`consistency`]).
+//! A search locks nothing, but writes to its data wait for it ([`isolation`]). Each shard starts
+//! once no transaction holds its keys. A long search runs in several rounds, and the cores serve
+//! other clients in between. In a cluster, it is repeated if keys move meanwhile ([`consistency`]).
 //!
 //! A search in progress is a *fan-out*, a command that awaits other cores. `index` identifies that,
 //! not a search index, and `parts` are the responses to it. The *catalog* holds the index
@@ -19,7 +19,7 @@
 
 pub(super) mod consistency;
 pub(super) mod drop_index;
-pub(crate) mod isolation;
+mod isolation;
 mod memory;
 mod remote;
 #[cfg(test)]
@@ -42,7 +42,7 @@ use eagle_shard::{
 
 use self::{
     consistency::{ConsistencyCheck, SearchAttempts},
-    isolation::{IsolationCheck, SearchLocks},
+    isolation::SearchIsolation,
     memory::{SearchAdmission, SearchReservation},
     remote::{CoreSelector, decode_shard_responses, encode_shard_responses, node_states},
 };
@@ -97,15 +97,12 @@ pub(crate) struct SearchFanOut {
     start_us: u64,
     /// The memory reserved for the search coordinator.
     memory: Option<SearchReservation>,
-    /// The next requests, while it waits for memory or locks.
+    /// The next requests, while it waits for memory or for writers.
     deferred: Option<SearchRound>,
     /// In a cluster, the check that this attempt is complete.
     check: Option<ConsistencyCheck>,
-    /// The check that it has met no transaction, if it could lock all its shards.
-    isolation: Option<IsolationCheck>,
-    locks: Option<SearchLocks>,
-    /// Its earlier attempts that have met a transaction.
-    repeats: u32,
+    /// What keeps writes from coming between its steps, if all its shards are on this node.
+    isolation: Option<SearchIsolation>,
     /// While it waits for its next attempt: the attempts so far, and the client's memory counter.
     retry: Option<(SearchAttempts, MemoryCounter)>,
 }
@@ -141,9 +138,11 @@ impl SearchFanOut {
         let attempts = attempts.unwrap_or(SearchAttempts::new(coordinator.own_timeout_ms(), now));
         let is_checked =
             (coordinator.reads_documents() || kind == SearchKind::NextRows) && !is_nested;
-        let may_lock = !is_nested && other_primaries.is_empty();
+        let is_isolated = !is_nested && other_primaries.is_empty();
         let search = Self {
-            isolation: may_lock.then(|| IsolationCheck::start(core, kind, context)).flatten(),
+            isolation: is_isolated
+                .then(|| SearchIsolation::start(core, kind, context.args))
+                .flatten(),
             check: is_checked
                 .then(|| ConsistencyCheck::start(core, includes_own, attempts, now))
                 .flatten(),
@@ -178,7 +177,8 @@ impl SearchFanOut {
             }
         }
         if let Some(isolation) = self.isolation.as_mut().filter(|_| has_read) {
-            isolation.check_round(core, self.targets.len());
+            let args = core.ongoing.fan_outs[index as usize].args.as_args();
+            isolation.check_round(core, args, self.targets.len());
             if isolation.has_conflict {
                 coordinator.abandon_once_built();
             }
@@ -187,32 +187,31 @@ impl SearchFanOut {
         coordinator.set_duration(now.mono_us.saturating_sub(self.start_us));
         let step = coordinator.handle_responses(&mut core.engine.shard, &responses, now.unix);
         let is_indexing = coordinator.is_building();
-        if self.locks.as_mut().is_some_and(|locks| locks.has_waited_too_long(is_indexing, now)) {
-            self.unlock(core, index);
+        if self.isolation.as_mut().is_some_and(|it| it.has_waited_too_long(is_indexing, now)) {
+            self.admit_writers(core, now);
         }
         step
     }
 
-    fn unlock(&mut self, core: &mut Core, index: u32) {
-        if let Some(locks) = self.locks.take() {
-            core.release_locks(&locks.keys, core.ongoing.fan_outs[index as usize].conn);
-        }
+    /// Lets the writes run that wait for it.
+    fn admit_writers(&mut self, core: &mut Core, now: TurnTime) {
+        self.isolation.iter_mut().for_each(|isolation| isolation.give_way(core, now));
     }
 
     /// Ends an attempt with its reply, unless it had a conflict and is repeated.
     fn end_attempt(mut self, core: &mut Core, index: u32, reply: Vec<u8>, now: TurnTime) {
-        self.unlock(core, index);
         let abandoned = self.coordinator.as_ref().filter(|coordinator| coordinator.is_abandoned());
         if let Some(coordinator) = abandoned
             && let Some(isolation) = self.isolation.take_if(|isolation| isolation.has_conflict)
         {
-            core.ongoing.search_conflict = Some(isolation.into_conflict(now));
-            // If it lost its overdraft, it would have to unlock again.
+            core.metrics.stats.search_repeats += 1;
+            // If it lost its overdraft, it would have to admit writers again.
             let (client, memory) = (coordinator.client_memory().clone(), self.memory.take());
-            let repeats = self.repeats + 1;
             core.cancel_shard_searches(self, now);
-            return Self::repeat(core, index, (None, client), (memory, repeats), now);
+            let earlier = Self { memory, isolation: Some(isolation), ..Self::default() };
+            return earlier.repeat(core, index, (None, client), now);
         }
+        self.admit_writers(core, now);
         let FanOut { conn, meta, ref args, .. } = core.ongoing.fan_outs[index as usize];
         let session = core.sessions.get(conn);
         if let (Some(session), Some(coordinator)) = (session, &self.coordinator)
@@ -240,12 +239,12 @@ impl SearchFanOut {
         }
     }
 
-    /// Starts the next attempt of a search.
+    /// Starts the next attempt of a search, which inherits the memory and isolation of this one.
     fn repeat(
+        mut self,
         core: &mut Core,
         index: u32,
         (attempts, client): (Option<SearchAttempts>, MemoryCounter),
-        (memory, repeats): (Option<SearchReservation>, u32),
         now: TurnTime,
     ) {
         core.update_cluster_view(now);
@@ -255,13 +254,15 @@ impl SearchFanOut {
         let context = meta.with_args(args, now);
         match Self::start(core, (kind, &context), (&client, false), attempts) {
             Ok((mut search, requests)) => {
-                (search.memory, search.repeats) = (memory.or(search.memory), repeats);
-                core.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
-                core.send_first_requests(index, requests, now);
+                search.memory = self.memory.take().or(search.memory);
+                match (&mut search.isolation, self.isolation) {
+                    (Some(isolation), Some(earlier)) => isolation.follow(&earlier),
+                    (None, Some(mut earlier)) => earlier.give_way(core, now),
+                    (_, None) => {}
+                }
+                core.send_isolated_round(index, search, requests, now);
             }
-            Err(reply) => {
-                core.end_search(index, Self::default(), reply, now);
-            }
+            Err(reply) => core.end_search(index, self, reply, now),
         }
     }
 
@@ -301,40 +302,33 @@ impl Core {
         };
         // `true`: the session runs nothing else until the reply.
         let fan_out = self.begin_fan_out(session, &context, FanOutKind::Search(search), 0, true);
-        self.send_first_requests(fan_out, requests, context.now);
+        let search = self.take_search(fan_out);
+        self.send_isolated_round(fan_out, search, requests, context.now);
         DispatchFlow::Stop
     }
 
-    /// Sends the first requests of an attempt. After a conflict, it locks all keys before.
-    fn send_first_requests(&mut self, index: u32, requests: SearchRound, now: TurnTime) {
-        let FanOut { meta, kind: FanOutKind::Search(search), .. } =
-            &self.ongoing.fan_outs[index as usize]
-        else {
-            unreachable!("it is a search")
-        };
-        if !search.isolation.as_ref().is_some_and(|it| it.expects_conflict(self, now)) {
-            return self.send_search_requests(index, requests, now);
+    /// Sends a round of a search that this core coordinates, and keeps writers away if it reads.
+    fn send_isolated_round(
+        &mut self,
+        index: u32,
+        mut search: Box<SearchFanOut>,
+        mut requests: SearchRound,
+        now: TurnTime,
+    ) {
+        let reads = search.coordinator.as_ref().is_some_and(SearchCoordinator::reads_documents);
+        let mut due_us = None;
+        if requests.is_empty() {
+            // It only writes its reply from now on.
+            search.admit_writers(self, now);
+        } else if let Some(isolation) = search.isolation.as_mut().filter(|_| reads) {
+            due_us = isolation.before_round(self, requests.len(), now);
         }
-        let locks = SearchLocks::new(meta.spec, self.cores, search.repeats);
-        self.metrics.stats.locked_searches += 1;
-        let mut search = self.take_search(index);
-        (search.locks, search.deferred) = (Some(locks), Some(requests));
-        let has_ended = self.lock_for_search(index, &mut search, now);
-        debug_assert!(!has_ended, "locks are granted by messages");
+        search.deferred = due_us.map(|_| std::mem::take(&mut requests));
         self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
-    }
-
-    /// Continues to acquire the locks of a search. Returns true once it waits for none.
-    fn lock_for_search(&mut self, index: u32, search: &mut SearchFanOut, now: TurnTime) -> bool {
-        let Some(locks) = search.locks.as_mut().filter(|locks| !locks.are_held) else {
-            return true;
-        };
-        locks.are_held = self.acquire_locks(index, &mut locks.keys, now);
-        if locks.are_held {
-            self.ongoing.fan_outs[index as usize].responses.extend(locks.keys.error_reply.take());
-            search.isolation.iter_mut().for_each(|isolation| isolation.restart(self));
+        match due_us {
+            Some(due_us) => self.retry_command_at(index, due_us),
+            None => self.send_search_requests(index, requests, now),
         }
-        locks.are_held
     }
 
     /// Takes a search out of its fan-out, and leaves a placeholder.
@@ -431,7 +425,8 @@ impl Core {
             })
             .collect();
         let responses = Arc::clone(&search.responses);
-        let is_locked = search.is_nested || search.locks.is_some();
+        let is_locked = search.is_nested;
+        let first_reads = search.isolation.as_ref().map(|it| Arc::clone(&it.first_reads));
         let (conn, meta) = (fan_out.conn, fan_out.meta);
         // The responses of all other nodes arrive together.
         fan_out.pending_responses =
@@ -457,7 +452,8 @@ impl Core {
         let (others, mut is_short) = (local.len().saturating_sub(1) as u64, false);
         for (part, (to, request)) in local {
             let request_id = RequestId::FanOut { fan_out: index, part };
-            let search = Some(Arc::new(SearchPart { request, is_short }));
+            let first_reads = first_reads.clone();
+            let search = Some(Arc::new(SearchPart { request, is_short, first_reads }));
             let context = meta.with_args(Args::EMPTY, now);
             let request =
                 PeerRequest { search, ..PeerRequest::new(request_id, conn, kind, &context) };
@@ -500,10 +496,6 @@ impl Core {
     /// Starts the next round or replies, once all shards have responded.
     pub(crate) fn advance_search(&mut self, index: u32, now: TurnTime) {
         let mut search = self.take_search(index);
-        if !self.lock_for_search(index, &mut search, now) {
-            self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
-            return;
-        }
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         search.parts = std::mem::take(&mut fan_out.responses);
         fan_out.release_responses();
@@ -526,7 +518,7 @@ impl Core {
         } else if let Some(requests) = search.deferred.take() {
             return self.begin_round(index, search, requests, now);
         } else if let Some((attempts, client)) = search.retry.take() {
-            return SearchFanOut::repeat(self, index, (Some(attempts), client), (None, 0), now);
+            return search.repeat(self, index, (Some(attempts), client), now);
         } else {
             return match search.handle_round(self, index, now) {
                 SearchStep::Reply(reply) => search.end_attempt(self, index, reply, now),
@@ -553,11 +545,10 @@ impl Core {
         match memory.admit(all, (coordinator.memory_bytes(), coordinator.should_yield()), now) {
             SearchAdmission::Proceed { waited_ms } => {
                 coordinator.extend_timeout(waited_ms);
-                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
-                self.send_search_requests(index, requests, now);
+                self.send_isolated_round(index, search, requests, now);
             }
             SearchAdmission::Wait => {
-                search.unlock(self, index);
+                search.admit_writers(self, now);
                 search.deferred = Some(requests);
                 self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
                 self.retry_command_soon(index, now);
@@ -592,7 +583,7 @@ impl Core {
 
     /// Ends a search with its reply.
     fn end_search(&mut self, index: u32, mut search: SearchFanOut, reply: Vec<u8>, now: TurnTime) {
-        search.unlock(self, index);
+        search.admit_writers(self, now);
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         if search.coordinator.is_some() {
             self.cancel_shard_searches(search, now);

@@ -156,6 +156,7 @@ fn is_ordered(kind: RequestKind) -> bool {
         kind,
         RequestKind::CacheScript
             | RequestKind::ReclaimMemory
+            | RequestKind::SearchEnded
             | RequestKind::ResumeMoved
             | RequestKind::LogDenial
             | RequestKind::BlockingEnded(_)

@@ -112,8 +112,6 @@ pub(crate) struct MultiState {
     memory_error: Option<WriteRefusal>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
-    /// It is a batch of the primary's stream, of which searches may see a part.
-    _separate_writes: Option<std::sync::Arc<()>>,
     /// The client sent `ASKING` before it.
     is_asking: bool,
     /// When it started running, if it has.
@@ -304,7 +302,7 @@ impl Core {
         let needs_memory = transaction.contents.any_flags.contains(CommandFlags::DENYOOM);
         let state_error = self
             .server_state_error_for(transaction.contents.flags())
-            .or_else(|| oversized::error(self, || oversized::of_exec(&transaction.requests)))
+            .or_else(|| oversized::error_for_exec(self, &transaction.requests))
             .filter(|_| !session.is_internal());
         if let Some(line) = state_error
             .or(transaction.memory_error.filter(|_| needs_memory).map(WriteRefusal::line))

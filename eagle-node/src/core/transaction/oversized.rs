@@ -4,11 +4,12 @@
 
 use crc32fast::Hasher;
 use eagle_resp::number::parse_u64;
+use eagle_shard::command::args::is_keyword;
 
-use super::plan::TransactionKind;
 use crate::{
     core::{Core, connection::Session},
     origin::ConnId,
+    script::sha1_hex,
 };
 
 const REFUSED: &str = "OOM command not allowed when the disk or 'pool-size-max' is full. This \
@@ -26,6 +27,12 @@ pub(super) fn report(home: &Core, conn: ConnId, signature: impl FnOnce() -> Opti
     }
 }
 
+/// Whether a shard has aborted a transaction.
+#[inline]
+pub(super) fn is_any_aborted(home: &Core) -> bool {
+    home.shared.oversized.aborted_client.get().is_some()
+}
+
 /// The error for a retry of such a transaction.
 #[inline]
 pub(super) fn error(home: &Core, signature: impl FnOnce() -> Option<u32>) -> Option<&'static str> {
@@ -33,29 +40,54 @@ pub(super) fn error(home: &Core, signature: impl FnOnce() -> Option<u32>) -> Opt
     (oversized.refuses_any() && oversized.refuses(signature()?)).then_some(REFUSED)
 }
 
+/// The same for an `EXEC` with these encoded requests. It is also refused for one of its scripts.
+#[inline]
+pub(super) fn error_for_exec(home: &Core, requests: &[u8]) -> Option<&'static str> {
+    let oversized = &home.shared.oversized;
+    let is_refused = |signature| oversized.refuses(signature);
+    (oversized.refuses_any() && signatures_of_exec(requests)?.into_iter().any(is_refused))
+        .then_some(REFUSED)
+}
+
 /// The signature of a running script: its name, so that it causes only one restart, whatever its
-/// keys. `None` within `EXEC`, which is refused as a whole.
+/// keys, and in whichever `EXEC`.
 #[cold]
 pub(super) fn of_script(session: &Session) -> Option<u32> {
-    let kind = session.transaction.as_ref().map(|it| it.contents.kind);
-    let script = session.script.as_ref().filter(|_| kind != Some(TransactionKind::Exec))?;
-    Some(crc32fast::hash(script.job.name().as_bytes()))
+    Some(of_name(session.script.as_ref()?.job.name().as_bytes()))
+}
+
+fn of_name(name: &[u8]) -> u32 {
+    crc32fast::hash(&name.to_ascii_lowercase())
 }
 
 /// The signature of an `EXEC` with these encoded requests: their names and first arguments.
 #[cold]
-pub(super) fn of_exec(mut requests: &[u8]) -> Option<u32> {
-    let mut hasher = Hasher::new();
+pub(super) fn of_exec(requests: &[u8]) -> Option<u32> {
+    signatures_of_exec(requests)?.pop()
+}
+
+/// The signatures of its scripts, and then its own.
+#[cold]
+fn signatures_of_exec(mut requests: &[u8]) -> Option<Vec<u32>> {
+    let (mut hasher, mut signatures) = (Hasher::new(), Vec::new());
     loop {
+        let mut head: [&[u8]; 2] = [&[]; 2];
         for nth in 0..take_header(&mut requests)? {
             let len = take_header(&mut requests)?;
             let arg = requests.split_off(..len + 2)?;
-            if nth < 2 {
+            if let Some(word) = head.get_mut(nth) {
                 hasher.update(arg);
+                *word = &arg[..len];
             }
         }
+        if is_keyword(head[0], "EVAL") {
+            signatures.push(of_name(sha1_hex(head[1]).as_bytes()));
+        } else if is_keyword(head[0], "EVALSHA") || is_keyword(head[0], "FCALL") {
+            signatures.push(of_name(head[1]));
+        }
         if requests.is_empty() {
-            return Some(hasher.finalize());
+            signatures.push(hasher.finalize());
+            return Some(signatures);
         }
     }
 }

@@ -28,6 +28,9 @@ use crate::{
     table,
 };
 
+/// The margin of a pool has room for a tombstone of this size.
+const SHORT_REMOVAL_BYTES_MAX: usize = 4 << 10;
+
 /// What a transaction runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum TransactionKind {
@@ -172,7 +175,7 @@ impl TransactionPlan {
     }
 
     fn add_command(&mut self, home: &Core, context: &RequestContext<'_>) {
-        use MultiKeyPlan::{BlockingMove, Copy, Fetch, Move, MoveItem};
+        use MultiKeyPlan::{BlockingMove, Copy, Fetch, Move, MoveItem, MoveMember};
         let (spec, args, first) = (context.meta.spec, context.args, self.keys.len());
         if self.scope == KeyScope::Declared {
             home.locate_keys(context).for_each(|key| self.keys.push(key));
@@ -180,6 +183,12 @@ impl TransactionPlan {
         // An enclosing transaction was admitted as a whole.
         if !spec.writes() || context.meta.scope.is_locked() {
             return;
+        }
+        // The source's shard writes a tombstone with the name or the member, as the last step.
+        if matches!(spec.route, CommandRoute::Keys(Move | MoveItem | BlockingMove | MoveMember))
+            && args.bytes_len() > SHORT_REMOVAL_BYTES_MAX
+        {
+            self.add_write(self.keys[first].0, WriteSize::for_command(spec, args));
         }
         let destination = match spec.route {
             CommandRoute::Keys(Copy | Move | MoveItem | BlockingMove) => Some(2),

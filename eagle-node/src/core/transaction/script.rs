@@ -147,6 +147,8 @@ pub struct ScriptRun {
     /// How far the log must be durable before its reply is sent, inherited from the replies to its
     /// calls.
     pub(crate) durable_position: Option<DurablePosition>,
+    /// An earlier command of its `EXEC` may have outgrown the disk, so that is not its fault.
+    follows_abort: bool,
     /// A call that could not start yet.
     pending_call: Option<OwnedArgs>,
     /// Its timer, if it did not finish in the turn in which it started.
@@ -507,6 +509,7 @@ impl Core {
             allows_cross_slot: declared_flags.is_none_or(ScriptFlags::allows_cross_slot),
             has_unchecked_keys: false,
             durable_position: None,
+            follows_abort: oversized::is_any_aborted(self),
             pending_call: None,
             timer: None,
             lua_ns: 0,
@@ -592,7 +595,10 @@ impl Core {
             script.engine.begin_time_slice();
         }
         loop {
-            oversized::report(self, session.conn, || oversized::of_script(session));
+            oversized::report(self, session.conn, || {
+                oversized::of_script(session)
+                    .filter(|_| session.script.as_ref().is_some_and(|it| !it.follows_abort))
+            });
             let Some(script) = &mut session.script else { return };
             let start_ns = self.metrics.hot_key_clock();
             let step = match script.stop_error {

@@ -49,8 +49,7 @@ impl BatchApplier {
         };
         pipeline.set_skip_rules(config.import.skips_unknown, config.maxmemory_policy.evicts());
         match batch.transaction_count {
-            Some(count) => pipeline
-                .replay_batch(batch.requests_with_shards(), (count, batch.has_separate_writes))?,
+            Some(count) => pipeline.replay_batch(batch.requests_with_shards(), count)?,
             None => batch.requests().try_for_each(|request| pipeline.replay(request))?,
         }
         self.in_flight.push_back((batch.core, pipeline.sent()));

@@ -72,8 +72,6 @@ pub struct RequestBatch {
     pub transaction_count: Option<usize>,
     /// The highest database that they select.
     pub(super) highest_db: u64,
-    /// They have no transaction, and no command with several keys.
-    pub(super) has_separate_writes: bool,
     bytes: Vec<u8>,
     requests: Vec<BatchCommand>,
 }
@@ -118,7 +116,7 @@ impl RequestBatch {
             bytes.extend_from_slice(request);
         }
         if let Some(count) = self.transaction_count {
-            stream_batch::wrap(&mut bytes, count, &parts, self.has_separate_writes);
+            stream_batch::wrap(&mut bytes, count, &parts);
         }
         bytes
     }
@@ -548,16 +546,7 @@ impl StreamBatcher {
         let count = if writes_keys && !traits.is_unrecordable { requests.len() } else { 0 };
         let transaction_count = (writes_keys || traits.has_transaction).then_some(count);
         let highest_db = traits.highest_db.max(start.db);
-        let has_separate_writes =
-            !traits.has_transaction && !traits.is_unrecordable && traits.multi_key_count == 0;
-        let mut framed = RequestBatch {
-            core,
-            transaction_count,
-            highest_db,
-            has_separate_writes,
-            bytes,
-            requests,
-        };
+        let mut framed = RequestBatch { core, transaction_count, highest_db, bytes, requests };
         framed.group_by_shard(self.colocation.shards());
         self.selected_dbs.resize(self.selected_dbs.len().max(core + 1), 0);
         if std::mem::replace(&mut self.selected_dbs[core], end.db) != start.db {

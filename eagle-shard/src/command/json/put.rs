@@ -102,7 +102,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     },
 ];
 
-/// Checks whether this shard's part of a multi-shard `JSON.MSET` would succeed. Changes nothing.
+/// Checks whether this shard's part of a multi-shard `JSON.MSET` would succeed, and prepares its
+/// space. Changes nothing.
 pub static CHECK_MSET: CommandSpec = CommandSpec {
     name: "#json.check",
     arity: -4,
@@ -314,7 +315,8 @@ fn parse_triplets<'a>(
 }
 
 fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    parse_triplets(shard, call)?;
+    let (_, bytes) = parse_triplets(shard, call)?;
+    shard.prepare_space_for_step(bytes)?;
     call.reply.ok();
     Ok(())
 }

@@ -99,6 +99,8 @@ pub static RESERVE_XREADGROUP: CommandSpec =
 
 /// The admission of any write leaves room for this many pending entries.
 const ADMITTED_ENTRIES: usize = 256;
+/// That holds if the names of their group and consumer together are no longer than this.
+const ADMITTED_NAME_BYTES: usize = 1 << 10;
 
 const BAD_TIMEOUT: Error = Error::Message("ERR timeout is not an integer or out of range");
 const NEGATIVE_TIMEOUT: Error = Error::Message("ERR timeout is negative");
@@ -380,8 +382,10 @@ fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// Whether an `XREADGROUP` may deliver so many entries that it needs [`RESERVE_XREADGROUP`].
 #[must_use]
 pub fn may_be_large(args: Args<'_>) -> bool {
-    XreadRequest::parse(args, true)
-        .is_ok_and(|it| it.count_max().saturating_mul(it.keys.len()) > ADMITTED_ENTRIES)
+    XreadRequest::parse(args, true).is_ok_and(|it| {
+        it.count_max().saturating_mul(it.keys.len()) > ADMITTED_ENTRIES
+            || args.first(it.keys.start).bytes_len() > ADMITTED_NAME_BYTES
+    })
 }
 
 fn reserve(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {

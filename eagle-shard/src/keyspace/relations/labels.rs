@@ -103,8 +103,6 @@ pub(crate) struct LabelIndex {
     /// Those of flushed databases, which background work frees.
     flushed: Vec<DatabaseLabels>,
     pub(crate) bytes: usize,
-    /// Grows whenever a key gets or loses labels.
-    pub(crate) changes: u64,
 }
 
 #[derive(Default)]
@@ -125,7 +123,6 @@ impl LabelIndex {
             (self.bytes, database.bytes) = (self.bytes + bytes, database.bytes + bytes);
             database.postings.extend(label_pairs(&labels).map(|it| (hash(it), Arc::clone(&key))));
             database.by_key.insert(key, labels);
-            self.changes += 1;
         }
     }
 
@@ -135,21 +132,19 @@ impl LabelIndex {
         {
             let bytes = memory_bytes(&key, &labels);
             (self.bytes, database.bytes) = (self.bytes - bytes, database.bytes - bytes);
-            self.changes += 1;
             for label in label_pairs(&labels) {
                 database.postings.remove(&(hash(label), Arc::clone(&key)));
             }
         }
     }
 
-    pub(super) fn contains(&self, stored_db: u16, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, stored_db: u16, key: &[u8]) -> bool {
         self.databases.get(&stored_db).is_some_and(|database| database.by_key.contains_key(key))
     }
 
     pub(crate) fn flush(&mut self, stored_db: u16) {
         if let Some(database) = self.databases.remove(&stored_db) {
             self.bytes -= database.bytes;
-            self.changes += 1;
             self.flushed.push(database);
         }
     }

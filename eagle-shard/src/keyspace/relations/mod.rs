@@ -24,7 +24,7 @@ use crate::{
     keyspace::{FoundKey, offset_of},
     shard::Shard,
     slot::SlotId,
-    spec::{CommandSpec, DataType},
+    spec::DataType,
     types::TYPES,
     value::{
         CollectionView, DOCUMENT, ValueType, defaults::ValueDefaults, fetch::ValueFetcher,
@@ -114,19 +114,6 @@ impl Shard {
             .any(|last| TypeRelations::all().any(|it| it.last_position == last.key));
         self.relations.scan = is_needed.then_some((0, DashCursor::START));
         self.report_unknown_links();
-    }
-
-    /// Whether the command that has just run may have used a key with labels.
-    #[inline]
-    #[must_use]
-    pub fn has_used_labelled_key(&self, spec: &CommandSpec, db: DbId, args: Args<'_>) -> bool {
-        let labels = &self.relations.labels;
-        labels.bytes > 0 && {
-            let stored_db = self.databases.stored_db(db.0.into());
-            let mut keys = spec.key_indices(args).filter_map(|at| args.get(at));
-            spec.links.is_some() && self.has_followed_link()
-                || keys.any(|key| labels.contains(stored_db, key))
-        }
     }
 
     /// Indexes a key whose labels or links are new.

@@ -421,6 +421,8 @@ impl SearchCoordinator {
         for ReceivedResponse { request: at, shard: from, response } in responses.iter().copied() {
             match ShardResponse::read(response) {
                 ShardResponse::Error(error) if requests[at].1.is_unknown_to_peer(&error) => {}
+                // The write that has outdated it may have dropped its task.
+                ShardResponse::Error(_) if self.is_outdated => self.is_abandoned = true,
                 ShardResponse::Error(error) => return self.reply_error(error),
                 ShardResponse::Retry => {
                     self.is_building = true;

@@ -70,8 +70,6 @@ pub(crate) struct DirtyKeys {
     is_flushed: bool,
     /// The database was swapped with another.
     is_swapped: bool,
-    /// Grows with each change of an indexed key.
-    count: u64,
 }
 
 impl DirtyKeys {
@@ -89,9 +87,8 @@ impl DirtyKeys {
             KeyEvent::SWAPPED => self.is_swapped = true,
             _ if self.keys.last().is_some_and(|last| **last == *key) => {}
             _ if self.prefixes.iter().any(|it| key.starts_with(it)) => self.keys.push(key.into()),
-            _ => return,
+            _ => {}
         }
-        self.count += 1;
     }
 
     #[inline]
@@ -258,7 +255,7 @@ impl LocalIndexes {
                         local.has_scanned = false;
                     }
                     // `FT.ALTER` or `FT.SYNUPDATE` without `SKIPINITIALSCAN` needs a new scan.
-                    if known.attributes.len() < definition.scanned_attributes
+                    if known.scanned_attributes < definition.scanned_attributes
                         || scans_all && known.attributes.len() < definition.attributes.len()
                         || known.synonyms_version < definition.synonyms_version
                     {
@@ -405,13 +402,6 @@ impl Shard {
     pub fn index_at_turn_end(&mut self) -> bool {
         self.index_dirty_keys();
         std::mem::take(&mut self.search.was_flushed)
-    }
-
-    /// Two counts: of the changes of indexed keys, and of the changes of labels.
-    #[inline]
-    #[must_use]
-    pub fn searched_changes(&self) -> (u64, u64) {
-        (self.changes.dirty_keys.count, self.relations.labels.changes)
     }
 
     /// Indexes all changed keys.

@@ -297,6 +297,7 @@ pub(super) fn run(
         result = Err(Error::Message(LINKS_CHANGED));
     } else if scope.is_dry_run {
         scope.updates.clear();
+        result = result.and_then(|()| shard.prepare_space_for_step(changes.sizes().bytes));
     } else if !call.spec.writes() {
         shard.find_for_read(db, first_key_at(shard, call, 1)?, call.now);
     } else if result.is_ok() {
@@ -311,6 +312,13 @@ fn head_bytes_max(key: &BatchKey) -> usize {
 }
 
 impl BatchChanges {
+    /// At least the sizes of its records.
+    fn sizes(&self) -> RecordSizes {
+        let new_keys = self.keys.iter().filter(|key| key.is_changed && key.id.is_none());
+        let sizes = self.writes.iter().map(|(_, (at, value))| element_bytes_max(at, value));
+        sizes.chain(new_keys.map(head_bytes_max)).collect()
+    }
+
     fn store(&mut self, shard: &mut Shard, db: DbId) -> Result<(), Error> {
         if self.has_missing_link {
             shard.check_missing_link(self.keys[FIRST].hashed.slot)?;
@@ -327,9 +335,7 @@ impl BatchChanges {
             self.send_events(shard, db);
             return Ok(());
         }
-        let new_keys = self.keys.iter().filter(|key| key.is_changed && key.id.is_none());
-        let sizes = self.writes.iter().map(|(_, (at, value))| element_bytes_max(at, value));
-        let sizes: RecordSizes = sizes.chain(new_keys.map(head_bytes_max)).collect();
+        let sizes = self.sizes();
         shard.reserve_records(sizes)?;
         shard.log.begin_merged_group(sizes.bytes);
         for writes in self.writes.chunk_by(|a, b| a.0 == b.0) {

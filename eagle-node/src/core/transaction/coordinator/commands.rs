@@ -224,6 +224,7 @@ async fn msetnx(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
 }
 
 /// `JSON.MSET`. Each triplet is checked by itself, so that the first invalid one gives the error.
+/// The checks also prepare the space of all shards.
 async fn json_mset(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     let (args, keys) = (&steps.context.args, steps.keys);
     for (nth, at) in (1..args.len()).step_by(3).enumerate() {

@@ -157,8 +157,12 @@ pub(crate) fn plan(
 /// Whether a command on held cores needs them.
 pub(super) fn applies_while_held(steps: &mut CommandSteps<'_, '_>) -> bool {
     let context = steps.context;
+    // Only a dry run shows how much each part writes.
+    let has_parts = matches!(context.meta.spec.route, CommandRoute::Split(_));
     context.meta.spec.changes_links()
-        || steps.held().is_some_and(|held| may_follow(held.home, context))
+        || steps
+            .held()
+            .is_some_and(|held| may_follow(held.home, context) || has_parts && held.is_disk_low())
 }
 
 /// Unlocks the keys of a command, and locks them again together with `keys`.

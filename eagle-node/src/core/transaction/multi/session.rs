@@ -10,12 +10,21 @@ use eagle_shard::{
 use super::{ExecStage, MultiState};
 use crate::{
     acl::log::DenialContext,
-    core::{connection::Session, locks::LockedKeys, transaction::key_analysis::KeyScope},
+    core::{
+        connection::Session,
+        locks::LockedKeys,
+        transaction::{key_analysis::KeyScope, plan::builder::PlanBuilder},
+    },
     engine::request::{ReplyUse, RequestScope},
     origin::TurnTime,
 };
 
 impl Session {
+    /// The requests that it has queued for `EXEC`, if they may write.
+    pub(crate) fn queued_writes(&self) -> Option<&PlanBuilder> {
+        Some(&self.transaction.as_ref()?.contents).filter(|it| it.write_command.is_some())
+    }
+
     /// `MULTI`: starts queueing requests.
     pub(crate) fn begin_multi(&mut self) {
         let is_asking = self.next_slot_check().is_asking();

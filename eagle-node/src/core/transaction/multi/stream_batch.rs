@@ -8,8 +8,7 @@
 //!
 //! It runs like an `EXEC`, but nothing is queued: the encoded requests are one argument. Each gets
 //! its own reply, and the last reply waits for the commit. `count` is their number if all are known
-//! commands with keys, and otherwise 0. The next argument lists [parts](super::stream_parts).
-//! The last is 1 if each command was a separate write to one key on the primary.
+//! commands with keys, and otherwise 0. The last argument lists [parts](super::stream_parts).
 //!
 //! A batch that is refused has changed nothing. It gets one error, and its connection closes, so
 //! that no later batch runs.
@@ -56,14 +55,12 @@ const COMMANDS_PER_CORE_MIN: u64 = 4;
 const UNPARSED_BYTES_MAX: usize = 2 << 20;
 
 /// Turns encoded requests into one `#batch`.
-pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize, parts: &PartList, is_separate: bool) {
+pub(crate) fn wrap(requests: &mut Vec<u8>, count: usize, parts: &PartList) {
     let (digits, len) = (count.checked_ilog10().unwrap_or(0) + 1, requests.len());
-    let header = format!("*5\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
+    let header = format!("*4\r\n$6\r\n#batch\r\n${digits}\r\n{count}\r\n${len}\r\n");
     requests.splice(..0, header.into_bytes());
     requests.extend_from_slice(b"\r\n");
-    let mut rest = Reply::new(requests, Protocol::Resp2);
-    rest.bulk(&parts.encode());
-    rest.bulk(if is_separate { b"1" } else { b"0" });
+    Reply::new(requests, Protocol::Resp2).bulk(&parts.encode());
 }
 
 /// Starts a batch.
@@ -73,7 +70,7 @@ pub(crate) fn start(
     args: Args<'_>,
     now: TurnTime,
 ) -> DispatchFlow {
-    if args.len() != 5 || session.transaction.is_some() {
+    if args.len() != 4 || session.transaction.is_some() {
         return refuse(session, b"ERR A batch is malformed");
     }
     if session.replies.has_pending() {
@@ -83,10 +80,11 @@ pub(crate) fn start(
     if core.ongoing.pause.mode().is_some() && core.waits_for_pause(session, DEL) {
         return DispatchFlow::Wait;
     }
+    if core.meets_search(session) && waits_for_search(core, session, &args[2], now) {
+        return DispatchFlow::Wait;
+    }
     let (count, requests) = (number::parse_u64(&args[1]).unwrap_or(0), &args[2]);
     let mut batch = MultiState::new(TransactionKind::StreamBatch, KeyScope::Declared);
-    batch._separate_writes =
-        (args[4] == *b"1").then(|| core.shared.searched_writes.begin_separate_writes());
     // It has a commit of its own, because the link has chosen its size.
     (batch.requests, batch.contents.needs) = (requests.to_vec(), TransactionNeeds::OWN_COMMIT);
     if requests.len() <= sizes::UNESTIMATED_BYTES_MAX.get()
@@ -118,6 +116,20 @@ pub(crate) fn start(
         session.transaction = None;
     }
     flow
+}
+
+/// Whether a batch of these requests has to wait for a search whose data it changes.
+#[cold]
+fn waits_for_search(
+    core: &mut Core,
+    session: &mut Session,
+    requests: &[u8],
+    now: TurnTime,
+) -> bool {
+    let mut batch = MultiState::new(TransactionKind::StreamBatch, KeyScope::Declared);
+    batch.requests = requests.to_vec();
+    find_keys(core, session, &mut batch).is_ok()
+        && core.waits_at_gate(session, core.searched_data_of(&batch.contents), now)
 }
 
 /// Holding all cores saves finding the keys. But it stops all readers, also while it waits for the
