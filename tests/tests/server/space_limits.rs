@@ -1,6 +1,10 @@
 //! What fits a limit on memory or disk space is accepted, and what does not is refused without a
 //! restart.
 
+use std::{collections::BTreeSet, fs};
+
+use eagle_resp::RespValue;
+use eagle_shard::spec::{CommandRoute, MultiKeyPlan};
 use eagle_tests::{mount::TmpfsMount, process::ServerProcess, wait::wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
@@ -98,5 +102,122 @@ fn only_certain_copies_make_a_transaction_too_large() {
         let all = Vec::from_iter((0..100).map(|nth| lines.replace('#', &nth.to_string())));
         let reply = run_transaction(&mut client, &all.join(";"));
         assert_eq!(!reply.contains("OOM"), fits, "{lines}: {reply}");
+    }
+}
+
+/// The values of [`MULTI_KEY_WRITES`]. Each is a command that a script runs so often, with a count
+/// in `i`. Keys with the tag `{d}` are on the full shard.
+const VALUES: [(usize, &str); 16] = [
+    (1, "'SET','{a}string',('v'):rep(12e6)"),
+    (1, "'RPUSH','{a}list',('v'):rep(12e6)"),
+    (3000, "'SADD','{a}set',i..('v'):rep(4000)"),
+    (3000, "'GEOADD','{a}zset',1,1,i..('v'):rep(4000)"),
+    (1, "'GEOADD','{a}zset',1,1,'center'"),
+    (1, "'CMS.INITBYDIM','{a}sketch',100,2"),
+    (1, "'CMS.INITBYDIM','{d}sketch',100,2"),
+    (1, "'TDIGEST.CREATE','{a}digest'"),
+    (1, "'JSON.SET','{a}json','$','[0]'"),
+    (1, "'JSON.SET','{d}json','$','['..('0,'):rep(12000)..'0]'"),
+    (1, "'TS.CREATE','{d}1'"),
+    (1, "'TS.CREATE','{a}16'"),
+    (6000, "'ZADD','{d}zset',i,i..('v'):rep(4000)"),
+    (1, "'SADD','{d}set','a',('v'):rep(24e6)"),
+    (2, "'XGROUP','CREATE',i<2 and '{a}stream' or '{d}stream','g',0,'MKSTREAM'"),
+    (200_000, "'XADD',i<2 and '{a}stream' or '{d}stream',i,'n',i"),
+];
+
+/// Each write command with several keys. `<N>` stands for a text of N thousand bytes. Those before
+/// the empty line write more than the full shard has room for.
+const MULTI_KEY_WRITES: &str = r#"MSET {a}new 1 {d}new <12000>
+MSETNX {a}new 1 {d}new <12000>
+MSETEX 2 {a}new 1 {d}new <12000>
+JSON.MSET {a}json $[0] 1 {d}json $[*] "<1>"
+XREADGROUP GROUP g c STREAMS {a}stream {d}stream > >
+XREADGROUP GROUP g <12000> COUNT 1 STREAMS {a}stream {d}stream > >
+RENAME {a}string {d}new
+RENAMENX {a}set {d}new
+COPY {a}zset {d}new
+BITOP NOT {d}new {a}string
+SMOVE {d}set {a}new <24000>
+LMOVE {a}list {d}new LEFT LEFT
+BLMOVE {a}list {d}new LEFT LEFT 1
+LMOVEM {a}list {d}new LEFT LEFT
+BLMOVEM {a}list {d}new LEFT LEFT 1
+RPOPLPUSH {a}list {d}new
+BRPOPLPUSH {a}list {d}new 1
+SORT {a}set BY nosort STORE {d}new
+SINTERSTORE {d}new {a}set
+SUNIONSTORE {d}new {a}set
+SDIFFSTORE {d}new {a}set
+ZINTERSTORE {d}new 1 {a}zset
+ZUNIONSTORE {d}new 1 {a}zset
+ZDIFFSTORE {d}new 1 {a}zset
+ZRANGESTORE {d}new {a}zset 0 -1
+GEOSEARCHSTORE {d}new {a}zset FROMLONLAT 1 1 BYRADIUS 1 km
+GEORADIUS {a}zset 1 1 1 km STORE {d}new
+GEORADIUSBYMEMBER {a}zset center 1 km STORE {d}new
+
+ZMPOP 2 {a}none {d}zset MIN COUNT 2000
+BZMPOP 1 2 {a}none {d}zset MIN COUNT 2000
+TS.MADD {a}16 1 1 {d}1 41 1
+PFMERGE {d}counter {a}none
+CMS.MERGE {d}sketch 1 {a}sketch
+TDIGEST.MERGE {d}digest 1 {a}digest
+TS.CREATERULE {a}16 {d}1 AGGREGATION sum 10
+TS.DELETERULE {a}16 {d}1
+BZPOPMIN {a}none {d}zset 1
+BZPOPMAX {a}none {d}zset 1
+BLPOP {d}none {a}list 0.01
+BRPOP {d}none {a}list 0.01
+LMPOP 2 {d}none {a}list LEFT
+BLMPOP 0.01 2 {d}none {a}list LEFT
+DEL {a}set {d}set
+UNLINK {a}zset {d}zset"#;
+
+#[test]
+fn the_cases_cover_each_write_with_several_keys() {
+    // A new command needs a line in `MULTI_KEY_WRITES`.
+    let specs = eagle_node::table::all_rows().map(|row| row.spec).filter(|spec| {
+        let has_one_key = spec.route == CommandRoute::Keys(MultiKeyPlan::Single);
+        spec.writes() && spec.route.is_multi_key() && !has_one_key
+    });
+    let cases = MULTI_KEY_WRITES.lines().filter_map(|line| line.split_once(' '));
+    assert_eq!(
+        BTreeSet::from_iter(specs.map(|spec| spec.name.to_uppercase())),
+        BTreeSet::from_iter(cases.map(|(name, _)| name.to_owned()))
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_write_to_several_shards_is_whole_or_refused() {
+    // The limit on file sizes keeps the largest pool from growing. No command restarts the server.
+    let server = ServerProcess::eagledb(&["--shards", "4", "--enable-debug-command", "yes"]);
+    let mut client = connect(&server);
+    for (count, call) in VALUES {
+        let script = format!("for i=1,{count} do redis.call({call}) end");
+        assert_eq!(client.request(&["EVAL", &script, "0"]), Some(RespValue::Null), "{call}");
+    }
+    let size = |shard| fs::metadata(server.dir().join(format!("shard-0{shard}.pool")));
+    let largest = (0..4).map(|shard| size(shard).expect("a pool").len()).max();
+    let limit = Rlimit { current: largest, maximum: None };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    let mut fill = |nth: &u32| client.text(&format!("SET {{d}}fill{nth} {}", "v".repeat(500_000)));
+    let filled = (0..).take_while(|nth| fill(nth) == "OK").last().expect("some room");
+    (0..10).for_each(|nth| _ = client.text(&format!("DEL {{d}}fill{}", filled - nth)));
+    wait_until("a little room", || client.text("SET {d}probe 1") == "OK");
+    let (digest, mut is_too_large) = (client.text("DEBUG DIGEST"), true);
+    for case in MULTI_KEY_WRITES.lines() {
+        if case.is_empty() {
+            assert_eq!(client.text("DEBUG DIGEST"), digest);
+            is_too_large = false;
+            continue;
+        }
+        let line = case.split_once('<').map_or(case.to_owned(), |(head, rest)| {
+            let (count, tail) = rest.split_once('>').expect("its end");
+            [head, &"v".repeat(1000 * count.parse::<usize>().expect("a number")), tail].concat()
+        });
+        let reply = run_lines(&mut client, [line].into_iter());
+        assert_eq!(reply.starts_with("OOM"), is_too_large, "{case}: {reply:.100}");
     }
 }

@@ -190,6 +190,14 @@ impl TransactionPlan {
         {
             self.add_write(self.keys[first].0, WriteSize::for_command(spec, args));
         }
+        // Each stream stores the consumer's name twice, and each copy needs contiguous space.
+        if spec.route == CommandRoute::Keys(MultiKeyPlan::Streams)
+            && args.iter().any(|arg| arg.len() > SHORT_REMOVAL_BYTES_MAX)
+        {
+            for nth in (first..self.keys.len()).flat_map(|nth| [nth; 2]) {
+                self.add_write(self.keys[nth].0, WriteSize::for_command(spec, args));
+            }
+        }
         let destination = match spec.route {
             CommandRoute::Keys(Copy | Move | MoveItem | BlockingMove) => Some(2),
             CommandRoute::Keys(Fetch) => spec.destination(args),

@@ -23,7 +23,7 @@ use eagle_shard::{
     dash::HashedKey,
     offload::SliceLimits,
     shard::Shard,
-    spec::{CommandRoute, CommandSpec, MultiKeyPlan},
+    spec::{CommandFlags, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 use smallvec::SmallVec;
 
@@ -151,7 +151,7 @@ impl<'h> CommandSteps<'_, 'h> {
         meta.is_auxiliary = !spec.writes() && !own.into_iter().any(|own| std::ptr::eq(own, spec));
         meta.is_step_of_write = meta.spec.writes();
         meta.has_unchecked_keys = false;
-        meta.is_partial_write = spec.writes() && !writes_in_one_step(meta.spec);
+        meta.is_partial_write = spec.writes() && !fails_by_itself(meta.spec, spec);
         meta.no_touch |= meta.is_auxiliary && !fetches_values(spec);
         (meta.spec, meta.db, meta.first_key) = (spec, self.db, hashes.first().copied());
         match &mut self.transport {
@@ -293,10 +293,17 @@ impl<'h> CommandSteps<'_, 'h> {
     }
 }
 
-/// Whether at most one step of a command changes data.
-fn writes_in_one_step(spec: &CommandSpec) -> bool {
-    use MultiKeyPlan::{BlockingPop, Fetch, PopFirst};
-    matches!(spec.route, CommandRoute::Keys(Fetch | PopFirst | BlockingPop))
+/// Whether no data has changed if this step of a command fails: it is the only one that writes, or
+/// the first of a move.
+fn fails_by_itself(command: &CommandSpec, step: &CommandSpec) -> bool {
+    use MultiKeyPlan::{BlockingMove, BlockingPop, Fetch, MoveItem, MoveMember, PopFirst};
+    match command.route {
+        CommandRoute::Keys(Fetch | PopFirst | BlockingPop) => true,
+        CommandRoute::Keys(MoveItem | BlockingMove | MoveMember) => {
+            step.flags.contains(CommandFlags::DENYOOM)
+        }
+        _ => false,
+    }
 }
 
 /// The empty buffer for the `nth` response.
