@@ -183,9 +183,7 @@ impl ShardEngine {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
             // A replica removes no expired keys: its primary decides which have expired.
-            removes_expired: writes
-                || !source.is_client()
-                || self.may_remove_expired(client, context),
+            removes_expired: writes || self.may_remove_expired(client, context),
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
@@ -227,6 +225,9 @@ impl ShardEngine {
         let spec = context.meta.spec;
         if !self.locks.is_empty() && self.shares_lock(client, context) {
             return false;
+        }
+        if !context.meta.source.is_client() {
+            return true;
         }
         // A keyless command does not check locks.
         let may_see_uncommitted =

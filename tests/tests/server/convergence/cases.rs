@@ -400,3 +400,22 @@ fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
     assert_eq!(pipeline(&replica, &["SELECT 1", "DBSIZE"]), "0");
     assert_eq!(info(&replica, "master_link_status"), "up", "{}", replica.log());
 }
+
+#[test]
+fn a_replicated_pfcount_changes_no_key_that_a_reader_has_locked() {
+    // The primary propagates it, because it caches its estimate. It passes a shared lock.
+    let primary = eagledb(1, "none");
+    let replica = ServerProcess::eagledb(&["--shards", "2", "--busy-reply-threshold", "3600000"]);
+    replicate(&replica, &primary);
+    assert_eq!(send_command(&primary, "PFADD visitors a b"), "1");
+    catch_up(&primary, &replica);
+    let script = "redis.log(redis.LOG_WARNING, 'holds its lock') while true do end";
+    let mut reader = RawClient::connect(replica.address());
+    reader.send(&["EVAL_RO", script, "1", "visitors"].map(str::as_bytes));
+    wait_until(&replica, "the script runs", || replica.log().contains("holds its lock"));
+    let before = send_command(&replica, "GET visitors");
+    assert_eq!(send_command(&primary, "PFCOUNT visitors"), "2");
+    catch_up(&primary, &replica);
+    assert_eq!(send_command(&replica, "GET visitors"), before);
+    assert_eq!(send_command(&replica, "PFCOUNT visitors"), "2");
+}
