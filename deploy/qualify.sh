@@ -14,7 +14,7 @@ cd "$top"
 # The emulators each use one CPU for long, so they run beside the other parts. `regressions`
 # measures, so it runs alone.
 emulated=(arm64 image)
-parts=("${emulated[@]}" tests source upgrade swarm failing-calls package tarball
+parts=("${emulated[@]}" tests source known-faults upgrade swarm failing-calls package tarball
   cargo-install chart address thread epoll pmem regressions)
 upgrade='test(/^(upgrade|migration::previous_release)::/)'
 failing_calls='test(/^failing_calls::each_call_of/)'
@@ -72,6 +72,10 @@ run_part() (
   export EAGLE_PART=$1
   case "$1" in
     source) long --steps=source,rust-version ;;
+    known-faults)
+      list=$(sed -n '/^const KNOWN_FAULTS/{:next; p; /;$/q; n; b next}' tests/tests/swarm/recipe.rs)
+      [[ $list = *'= &[];' ]] || fail "the swarm test still avoids known faults:"$'\n'"$list"
+      ;;
     tests) long --steps=tests --filterset="$others" ;;
     epoll | pmem) deploy/test.sh --all --steps="$1" ;;
     upgrade) long --steps=tests,epoll --filterset="$upgrade" ;;

@@ -98,6 +98,14 @@ fn the_qualification_counts_one_commit_and_repeats_no_failure() {
 
     git(commit);
     check("--summary", "", " 0 of ");
+
+    let swarm = clone.path().join("tests/tests/swarm");
+    fs::create_dir_all(&swarm).expect("a folder");
+    for (rows, result) in [("\n    (\"a\", \"b\"),\n", "FAILED"), ("", "passed")] {
+        let list = format!("const KNOWN_FAULTS: Rows = &[{rows}];\nconst OTHERS: Rows = &[];\n");
+        fs::write(swarm.join("recipe.rs"), list).expect("a writable folder");
+        check("known-faults", "", &format!("known-faults {result}"));
+    }
 }
 
 #[test]
