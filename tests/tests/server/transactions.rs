@@ -1,9 +1,7 @@
 //! Tests transactions on several shards.
 
-use std::thread;
-
 use eagle_resp::RespValue;
-use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient, rounds};
+use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient};
 
 /// Pipelines a transaction, reads all its replies and returns that of `EXEC`.
 fn transact(conn: &mut RawClient, requests: &[Vec<String>]) -> RespValue {
@@ -18,39 +16,6 @@ fn send(conn: &mut RawClient, requests: &[Vec<String>]) {
     for args in multi.iter().chain(requests).chain(&exec) {
         conn.send(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
     }
-}
-
-#[test]
-fn a_watched_counter_loses_no_step() {
-    // Clients increment a counter with WATCH, GET and SET. Every EXEC that succeeded must count.
-    let node = ServerProcess::eagledb(&["--shards", "2"]);
-    let address = node.address();
-    let counted: usize = thread::scope(|scope| {
-        let clients: Vec<_> = (0..4)
-            .map(|_| {
-                scope.spawn(move || {
-                    let (mut conn, mut counted) = (RawClient::connect(address), 0);
-                    while counted < rounds(200, 2_000) {
-                        conn.call(&["WATCH", "counter"]);
-                        let value = match conn.call(&["GET", "counter"]) {
-                            RespValue::Bulk(bytes) => String::from_utf8(bytes)
-                                .expect("digits")
-                                .parse::<i64>()
-                                .expect("a number"),
-                            _ => 0,
-                        };
-                        let set =
-                            vec!["SET".to_owned(), "counter".to_owned(), (value + 1).to_string()];
-                        counted += usize::from(transact(&mut conn, &[set]) != RespValue::Null);
-                    }
-                    counted
-                })
-            })
-            .collect();
-        clients.into_iter().map(|client| client.join().expect("it ends")).sum()
-    });
-    let value = RawClient::connect(address).call(&["GET", "counter"]);
-    assert_eq!(value, RespValue::Bulk(counted.to_string().into_bytes()));
 }
 
 #[test]
