@@ -36,6 +36,28 @@ pub(crate) fn wait_for<T>(
     }
 }
 
+/// Measures a time that the server has promised, while the test polls it. A slow poll shows that
+/// the machine is busy, so it counts only in part.
+pub(crate) struct PollTimer {
+    last_poll: Instant,
+    counted: Duration,
+}
+
+impl PollTimer {
+    const POLL_MAX: Duration = Duration::from_millis(500);
+
+    pub(crate) fn start() -> Self {
+        Self { last_poll: Instant::now(), counted: Duration::ZERO }
+    }
+
+    /// The time that has counted so far.
+    pub(crate) fn poll(&mut self) -> Duration {
+        let before = std::mem::replace(&mut self.last_poll, Instant::now());
+        self.counted += (self.last_poll - before).min(Self::POLL_MAX);
+        self.counted
+    }
+}
+
 pub(crate) struct NodeConnection {
     client: RawClient,
     /// The push messages that have arrived between replies.

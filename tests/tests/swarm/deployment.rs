@@ -30,7 +30,7 @@ use fastrand::Rng;
 use crate::{
     RuleResult,
     cell::TAGS,
-    connection::{NodeConnection, PASSWORD, loopback, wait_for},
+    connection::{NodeConnection, PASSWORD, PollTimer, loopback, wait_for},
     directives,
     events::folders,
     links::NodeLinks,
@@ -45,7 +45,7 @@ use crate::{
 };
 
 pub(crate) const NODES_MAX: u16 = 4;
-/// The node timeout of the worlds whose faults need a failover. The others have an hour.
+/// The node timeout of the worlds whose faults need a failover. The others have a long one.
 pub(crate) const NODE_TIMEOUT_MS: u64 = 1000;
 const STOPS: [&str; 4] = ["SHUTDOWN", "SHUTDOWN NOW", "SHUTDOWN FORCE", "SHUTDOWN SAVE NOW FORCE"];
 pub(crate) const SKEW_MS_MAX: u64 = 300;
@@ -109,7 +109,7 @@ pub(crate) struct WorldServers<'a> {
     pub has_short_timeout: bool,
     /// A node has lost its disk in this round, so the others must stay in sync.
     pub keeps_shards: bool,
-    /// Whether the index of the documents has been created.
+    /// Whether the index of the documents must exist.
     pub has_index: bool,
     /// The logins with a password that was revoked before.
     pub revoked: Vec<NodeConnection>,
@@ -274,9 +274,22 @@ impl<'a> WorldServers<'a> {
         self.rng.choice(primaries).unwrap_or(self.rng.usize(self.all()))
     }
 
-    /// A random node, which is mostly a primary.
+    /// A random node, which is mostly a primary. The events of a round often hit the same one.
     pub(crate) fn victim(&mut self) -> usize {
-        if self.rng.u8(..3) == 0 { self.rng.usize(self.all()) } else { self.primary() }
+        let victim = match self.round.last_victim.filter(|_| self.rng.bool()) {
+            Some(last) => last,
+            None if self.rng.u8(..3) == 0 => self.rng.usize(self.all()),
+            None => self.primary(),
+        };
+        *self.round.last_victim.insert(victim)
+    }
+
+    fn node_timeout_ms(&self) -> u64 {
+        match (self.has_short_timeout, self.recipe.has("largest-values")) {
+            (true, _) => NODE_TIMEOUT_MS,
+            (false, true) => i64::MAX.unsigned_abs(),
+            (false, false) => 3_600_000,
+        }
     }
 
     /// The directives that the ingredients require. They come after the drawn ones.
@@ -286,7 +299,7 @@ impl<'a> WorldServers<'a> {
             if recipe.has("changing-shards") { self.rng.fork() } else { recipe.rng(&node.name) };
         let shards = self.hosts[index].shards;
         let seeds = self.hosts.iter().map(|host| format!(" 127.0.0.1:{}", host.node.port));
-        let timeout = if self.has_short_timeout { NODE_TIMEOUT_MS } else { 3_600_000 };
+        let timeout = self.node_timeout_ms();
         let membership =
             format!("cluster-node-timeout {timeout}\ncluster-join{}", String::from_iter(seeds));
         let primary = self.hosts[index].follows.map(|primary| self.node(primary).port);
@@ -324,7 +337,7 @@ impl<'a> WorldServers<'a> {
             ),
             (recipe.has("pool-dirs"), format!("pool-dirs {pool_dirs}")),
             (recipe.has("shared-users"), "cluster-share-users yes".into()),
-            (recipe.has("other-dir"), "enable-protected-configs yes".into()),
+            (recipe.has_any("other-dir renamed-folder"), "enable-protected-configs yes".into()),
             (recipe.has("pmem"), "pool dax-emulated".into()),
             (!recipe.has("pmem"), "pool file".into()),
             (recipe.has("tiering"), "tiering yes\nmaxmemory 64mb".into()),
@@ -429,27 +442,40 @@ impl<'a> WorldServers<'a> {
         status.filter(|it| it.signal() != Some(9)).map_or(Ok(()), |it| self.judge_exit(index, it))
     }
 
-    /// Stops a node as an operator does. A signal that is ignored is repeated, as the manual says.
+    /// Stops a node as an operator does. It is forced only if its last snapshot has failed, which
+    /// a disk fault must explain.
     pub(crate) fn stop(&mut self, index: usize) -> RuleResult {
-        self.trace(format!("n{index}: stops"));
+        let failures = |node: &NodeProcess| node.log().matches("last snapshot failed, so").count();
+        let mut known_failures = failures(self.node(index));
         let line = self.rng.choice(STOPS).expect("a command");
         let connection =
             NodeConnection::open(self.node(index).port, 2).filter(|_| self.rng.u8(..3) > 0);
-        if connection.is_none_or(|mut it| it.call(line).is_some()) {
+        self.trace(format!(
+            "n{index}: stops by {}",
+            connection.as_ref().map_or("SIGTERM", |_| line)
+        ));
+        let mut is_signalled = connection.is_none_or(|mut it| it.call(line).is_some());
+        if is_signalled {
             self.node(index).signal("TERM");
         }
-        let mut signalled = Instant::now();
+        let start = Instant::now();
         let status = wait_for(|| {
-            if signalled.elapsed() > Duration::from_secs(12)
-                || NodeConnection::open(self.node(index).port, 2)
-                    .is_some_and(|_| signalled.elapsed() > Duration::from_secs(3))
-            {
-                // As Redis does, a server with save points stays up if it cannot save.
-                if self.round.permits.contains(&PermittedFailure::DiskError) {
-                    self.ask(index, "SHUTDOWN FORCE");
+            let count = failures(self.node(index));
+            if std::mem::replace(&mut known_failures, count) < count {
+                if !self.round.permits.contains(&PermittedFailure::DiskError) {
+                    return Err(format!("a stop has failed: {}", self.node(index).log_tail()));
                 }
+                // As Redis does, a server with save points stays up if it cannot save.
+                self.ask(index, "SHUTDOWN FORCE");
+                is_signalled = false;
+            }
+            // A failover or a restart may have closed the connection before the command has run.
+            let may_be_lost = self.has_short_timeout
+                || self.round.permits.contains(&PermittedFailure::DiskError)
+                || self.round.permits.contains(&PermittedFailure::Disconnect);
+            if !is_signalled && may_be_lost && start.elapsed() > Duration::from_secs(3) {
                 self.node(index).signal("TERM");
-                signalled = Instant::now();
+                is_signalled = true;
             }
             let node = &mut self.hosts[index].node;
             let status =
@@ -464,7 +490,7 @@ impl<'a> WorldServers<'a> {
         }
     }
 
-    fn judge_exit(&mut self, index: usize, status: ExitStatus) -> RuleResult {
+    pub(crate) fn judge_exit(&mut self, index: usize, status: ExitStatus) -> RuleResult {
         self.trace(format!("n{index}: has ended with {status}"));
         let may = |permit| self.round.permits.contains(&permit);
         if status.signal() == Some(9) && may(PermittedFailure::Exit)
@@ -486,7 +512,7 @@ impl<'a> WorldServers<'a> {
         Ok(())
     }
 
-    fn disarm_marks(&self, index: usize) {
+    pub(crate) fn disarm_marks(&self, index: usize) {
         (0..MARKS.len())
             .for_each(|mark| _ = self.hosts[index].marks.set_action(mark, MarkAction::None));
     }
@@ -515,6 +541,23 @@ impl<'a> WorldServers<'a> {
         })
     }
 
+    /// The same, for a condition that the manual promises within a time.
+    pub(crate) fn wait_at_most(
+        &mut self,
+        limit: Duration,
+        failure: &str,
+        mut holds: impl FnMut(&mut Self) -> bool,
+    ) -> RuleResult {
+        let (mut timer, mut is_late) = (PollTimer::start(), false);
+        self.wait_until(failure, |it| {
+            let is_last = timer.poll() > limit;
+            let is_met = holds(it);
+            is_late = is_last && !is_met;
+            is_met || is_late
+        })?;
+        if is_late { Err(format!("{failure}: within {limit:?}")) } else { Ok(()) }
+    }
+
     /// Repeats a command until it succeeds.
     pub(crate) fn insist(&mut self, index: usize, line: &str) -> RuleResult {
         self.wait_until(&format!("a command never succeeds: {line:.24}"), |it| {
@@ -537,6 +580,9 @@ impl<'a> WorldServers<'a> {
         self.advance_clocks(0);
         if self.recipe.has("redis-files") {
             folders::add_redis_file(self);
+        }
+        if self.recipe.has("stray-files") {
+            folders::add_stray_files(self);
         }
         self.all().for_each(|index| self.start(index));
         if self.recipe.is_cluster() {
@@ -602,11 +648,11 @@ impl<'a> WorldServers<'a> {
         for line in std::mem::take(&mut self.undo) {
             self.all().try_for_each(|index| self.insist(index, &line))?;
         }
-        let mut ready_since = None;
+        let mut ready_for = None;
         wait_for(|| {
             self.supervise()?;
             if let Some(index) = self.unready() {
-                ready_since = None;
+                ready_for = None;
                 let reason =
                     http::get(loopback(self.node(index).admin_port()), "/ready").map(|it| it.body);
                 let reason = reason.unwrap_or_default().replace(char::is_whitespace, " ");
@@ -616,7 +662,8 @@ impl<'a> WorldServers<'a> {
                 return Ok(Ok(()));
             }
             let failure = "all nodes are ready, but writes fail".to_owned();
-            let is_late = ready_since.get_or_insert(Instant::now()).elapsed() > FALSE_READINESS_MAX;
+            let is_late =
+                ready_for.get_or_insert_with(PollTimer::start).poll() > FALSE_READINESS_MAX;
             if is_late { Err(failure) } else { Ok(Err(failure)) }
         })?;
         self.trace("all are ready");

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use eagle_node::config::table::{ConfigField, TABLE};
+use eagle_node::config::{
+    format::ValueFormat,
+    table::{ConfigField, TABLE},
+};
 use fastrand::Rng;
 
-use crate::recipe::WorldRecipe;
+use crate::{oracle::replies::lists, recipe::WorldRecipe};
 
 /// These affect no reply. They are drawn for each start of each node, and for `CONFIG SET`.
 const OF_EACH_NODE: &str = "\
@@ -101,6 +104,17 @@ pub(crate) fn drawable() -> impl Iterator<Item = &'static str> {
     rows(OF_EACH_NODE).chain(rows(OF_THE_WORLD)).map(|(name, _)| name)
 }
 
+/// The upper bound of a number that each node draws, unless that would starve it or its peers.
+fn largest_value(name: &str) -> Option<i64> {
+    const COSTLY: &str = "maxclients tcp-backlog tcp-keepalive scheduler-cpus shutdown-timeout \
+        repl-ping-replica-period";
+    let is_drawn = rows(OF_EACH_NODE).any(|row| row.0 == name) && !lists(COSTLY, name);
+    match TABLE.iter().find(|row| row.name == name && is_drawn)?.format {
+        ValueFormat::Integer(_, most) | ValueFormat::Seconds(_, most) => Some(most),
+        _ => None,
+    }
+}
+
 fn draw(
     list: &'static str,
     recipe: &WorldRecipe,
@@ -110,7 +124,8 @@ fn draw(
     let drawn = rows(list).filter(|(name, _)| recipe.has(name) && known.contains(*name));
     let line = |(name, values): (&str, &str)| {
         let value = rng.choice(Vec::from_iter(values.split('|'))).expect("a value");
-        format!("{name} {}", value.replace(',', " "))
+        let largest = largest_value(name).filter(|_| recipe.has("largest-values") && rng.bool());
+        format!("{name} {}", largest.map_or(value.replace(',', " "), |it| it.to_string()))
     };
     drawn.map(line).collect()
 }
@@ -135,7 +150,8 @@ pub(crate) fn draw_for_replica(known: &BTreeSet<String>, rng: &mut Rng) -> Vec<S
 pub(crate) fn draw_for_world(recipe: &WorldRecipe, known: &BTreeSet<String>) -> Vec<String> {
     let mut lines = draw(OF_THE_WORLD, recipe, known, &mut recipe.rng("directives"));
     lines.extend(recipe.has("subscribers").then(|| "notify-keyspace-events KAn".into()));
-    // A busy machine must not cut a search short.
+    // A busy machine must neither make a script count as busy, nor cut a search short.
+    lines.push("busy-reply-threshold 3600000".into());
     lines.extend(known.contains("search-timeout").then(|| "search-timeout 0".into()));
     lines
 }

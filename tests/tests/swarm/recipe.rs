@@ -95,8 +95,12 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
     ("tiering", ALL, 25),
     ("cold", ALL, 20),
     ("lazy-expiry", ALL, 50),
-    ("pool-dirs", ALL, 30),
-    ("shared-users", CLUSTERS, 50),
+    ("pool-dirs", ALL, 50),
+    ("stray-files", ALL, 50),
+    ("largest-values", ALL, 50),
+    ("long-steps", ALL, 50),
+    ("many-events", ALL, 40),
+    ("shared-users", CLUSTERS, 75),
     ("tls", GROUP, 25),
     ("save-before-power-loss", ALL, 50),
     ("hung-disk", SINGLE, 40),
@@ -198,7 +202,8 @@ const CONFLICTS: &[(&str, &str)] = &[
 ];
 
 /// The first ingredient of each row does little without the others, which it brings along.
-const COMPANIONS: [&str; 8] = [
+const COMPANIONS: &[&str] = &[
+    "many-events light-load",
     "store-outage backup",
     "failing-reads cold",
     "short-lives expiry",
@@ -248,6 +253,9 @@ impl WorldRecipe {
         if let Some(subject) = subject {
             let frequent = subject.frequent.split(' ').filter(|_| rng.bool());
             recipe.ingredients.extend(subject.required.split(' ').chain(frequent));
+        }
+        if recipe.has("many-events") || lists(changes, "many-events") {
+            recipe.ingredients.extend(all_events().map(|event| event.name).filter(|_| rng.bool()));
         }
         // Only the other worlds are judged without any permit for refusals.
         if rng.u8(..5) == 0 {
@@ -392,7 +400,8 @@ fn each_rule_names_ingredients() {
     // A misspelt name would keep nothing out.
     let all = all_ingredients();
     assert!(FEATURES.iter().all(|row| directives::drawable().all(|name| name != row.0)));
-    let rows = KNOWN_FAULTS.iter().chain(CONFLICTS).map(|row| row.0).chain(COMPANIONS);
+    let rows =
+        KNOWN_FAULTS.iter().chain(CONFLICTS).map(|row| row.0).chain(COMPANIONS.iter().copied());
     let rows = rows.chain(SUBJECTS.iter().flat_map(|it| [it.required, it.frequent]));
     assert!(SUBJECTS.iter().all(|subject| !all.contains(subject.name)));
     let names = rows.flat_map(|names| names.split(' '));

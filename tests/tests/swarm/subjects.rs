@@ -67,7 +67,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         "restart kill-at-mark kill-at-call kill-during-start failing-call moved-folder other-dir \
          deleted-pools deleted-caches placed-snapshot restore-snapshot restore-folder \
          missing-pools config-rewrite pool-dirs indexes functions flushes standalone-run \
-         power-loss unsynced-power-loss folder-copy",
+         power-loss unsynced-power-loss folder-copy killed-starts renamed-folder",
     ),
     subject(
         "space",
@@ -82,7 +82,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
         "failover",
         "lock-holder cut-link lasting-cut pause node-loss disk-loss standalone-run restore-folder \
          host-power-loss slow-disk slow-marks scripts lists long-blocking primary-port config-set \
-         exec handover",
+         exec handover sync-always client-durability",
     ),
     subject(
         "search",

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, fs, path::Path, sync::mpsc, thread};
 
+use eagle_tests::wait::TIMEOUT;
+
 use crate::{
     RuleResult,
     commands::CommandMix,
@@ -17,6 +19,7 @@ use crate::{
         backups,
         copies::{self, RoundAudits},
         history::{ChannelMessages, OperationRecord, RoundHistory},
+        keyspaces,
         model::ModelServer,
         replies::PermittedFailure,
         search, settings,
@@ -128,28 +131,10 @@ impl RunningWorld<'_> {
         self.permits.extend(recipe.is_cluster().then_some(PermittedFailure::Redirect));
         self.permits.extend(recipe.has("busy-scripts").then_some(PermittedFailure::Busy));
         self.deployment.form()?;
-        let mut rng = recipe.rng("events");
-        let mut unused = Vec::new();
-        for _ in 0..if recipe.has("light-load") { 3 * ROUNDS / 2 } else { ROUNDS } {
-            // Each event begins a round in turn, and first those that cannot follow another.
-            if unused.is_empty() {
-                unused.clone_from(&self.events);
-                rng.shuffle(&mut unused);
-                unused.sort_by_key(|event| event.overlap != EventOverlap::Any);
-            }
-            let mut events = Vec::from_iter(unused.pop());
-            if events.iter().all(|first| first.overlap != EventOverlap::Alone) {
-                let others = (0..rng.usize(..3)).filter_map(|_| rng.choice(&self.events).copied());
-                events.extend(others.filter(|event| event.overlap == EventOverlap::Any));
-            }
-            self.run_round(&events, false)?;
-            // No sum of these is an expiry time. Redis keeps a key in that millisecond too.
-            let steps_ms = if recipe.has("expiry") { &[107, 607, 1507, 3007][..] } else { &[107] };
-            self.deployment.advance_clocks(steps_ms[rng.usize(..steps_ms.len())]);
-        }
+        self.run_drawn_rounds()?;
         if recipe.has("backup") {
             // The backup must have this round, whatever has happened before.
-            backups::await_backup(&mut self.deployment)?;
+            backups::await_backup(&mut self.deployment, TIMEOUT)?;
             self.deployment.advance_clocks(SKEW_MS_MAX + 7);
             self.run_round(&[], true)?;
             self.deployment.advance_clocks(SKEW_MS_MAX + 7);
@@ -168,19 +153,63 @@ impl RunningWorld<'_> {
         self.run_round(if can_crash { &[&KILL_ALL] } else { &[] }, true)
     }
 
+    fn run_drawn_rounds(&mut self) -> RuleResult {
+        let recipe = self.recipe;
+        let mut rng = recipe.rng("events");
+        let mut unused = Vec::new();
+        let rounds = match (recipe.has("light-load"), recipe.shape() & (SINGLE | REPLICAS)) {
+            (false, _) => ROUNDS,
+            (true, 0) => 3 * ROUNDS / 2,
+            // These rounds wait for no election, so they are cheap.
+            (true, _) => self.events.len().max(3 * ROUNDS / 2),
+        };
+        let restart = self.events.iter().copied().find(|event| event.name == "restart");
+        for number in 0..rounds {
+            // Each event begins a round in turn, and first those that cannot follow another.
+            if unused.is_empty() {
+                unused.clone_from(&self.events);
+                rng.shuffle(&mut unused);
+                unused.sort_by_key(|event| event.overlap != EventOverlap::Any);
+                if recipe.has("many-events") {
+                    rng.shuffle(&mut unused);
+                    unused.drain(..unused.len().saturating_sub(rounds));
+                    // These weaken the oracle for all later rounds, so they come last.
+                    unused.sort_by_key(|event| !event.is_lasting());
+                }
+            }
+            let mut events = Vec::from_iter(unused.pop());
+            if events.iter().all(|first| first.overlap != EventOverlap::Alone) {
+                let others = (0..rng.usize(..3)).filter_map(|_| rng.choice(&self.events).copied());
+                let may_last = !recipe.has("many-events") || 2 * number >= rounds;
+                let others = others.filter(|event| may_last || !event.is_lasting());
+                events.extend(others.filter(|event| event.overlap == EventOverlap::Any));
+                // Most faults last until the round ends, so a stop and a start meet them.
+                events.extend(restart.filter(|_| rng.u8(..4) == 0));
+            }
+            self.run_round(&events, false)?;
+            // No sum of these is an expiry time. Redis keeps a key in that millisecond too.
+            let steps_ms = if recipe.has("expiry") { &[107, 607, 1507, 3007][..] } else { &[107] };
+            let long_ms = if recipe.has("long-steps") && rng.u8(..3) == 0 { 3_600_000 } else { 0 };
+            self.deployment.advance_clocks(steps_ms[rng.usize(..steps_ms.len())] + long_ms);
+        }
+        Ok(())
+    }
+
     fn run_round(&mut self, events: &[&RoundEvent], audits_all: bool) -> RuleResult {
         let (number, wall_ms) = (self.rounds.len(), self.deployment.wall_ms);
         let mut permits = self.permits.clone();
         permits.extend(events.iter().flat_map(|event| event.permits));
         if permits.contains(&PermittedFailure::Handover) {
             // The former primary closes connections after scripts, for a node timeout.
-            self.permits.insert(PermittedFailure::Disconnect);
+            let has_scripts = self.recipe.has_any(
+                "scripts opaque-scripts functions admin-transactions inspection primary-port",
+            );
+            self.permits.extend(has_scripts.then_some(PermittedFailure::Disconnect));
             if !permits.insert(PermittedFailure::Outage) {
                 permits.remove(&PermittedFailure::Handover);
             }
         }
-        if permits.contains(&PermittedFailure::DiskError) {
-            // The server may find the damage, or restart itself, at any later time.
+        if events.iter().any(|event| event.is_lasting()) {
             self.permits.extend([
                 PermittedFailure::Outage,
                 PermittedFailure::Exit,
@@ -216,8 +245,7 @@ impl RunningWorld<'_> {
                 Vec::from_iter(cells.flat_map(|id| self.workload.cells[id].short_lives(rng)));
             operations.iter().try_for_each(|it| self.workload.run_alone(it).map(drop))?;
         }
-        let affects_all =
-            self.workload.records.iter().any(|record| record.operation.cell.is_none());
+        let affects_all = self.has_flushed();
         let has_copy = self.deployment.snapshot.is_some() || self.deployment.copies_folder;
         let audited =
             if affects_all || has_copy { self.workload.live_cells(0) } else { live.clone() };
@@ -228,6 +256,11 @@ impl RunningWorld<'_> {
         self.check_listeners(listeners, tracker, primary)?;
         self.end_round();
         Ok(())
+    }
+
+    /// Whether an operation of this round concerns all cells.
+    fn has_flushed(&self) -> bool {
+        self.workload.records.iter().any(|record| record.operation.cell.is_none())
     }
 
     /// Runs the clients beside the events, and until all nodes are ready again.
@@ -344,7 +377,8 @@ impl RunningWorld<'_> {
         let final_records = records.iter().filter(is_final).cloned().collect();
         let audits = RoundAudits { wall_ms, records, final_records };
         copies::check_replicas(&mut self.deployment, &audits)?;
-        copies::check_keyspaces(&mut self.deployment)?;
+        let has_flushed = self.has_flushed();
+        keyspaces::check(&mut self.deployment, has_flushed)?;
         settings::check(&self.deployment)?;
         copies::check_folder(&mut self.deployment, &mut self.spare, &audits)?;
         let of_snapshot = copies::audit_snapshot(&mut self.deployment, &mut self.spare, &audits)?;

@@ -1,9 +1,11 @@
 //! Changes of users, passwords and secrets, which must take effect with their reply.
 
+use eagle_resp::RespValue;
 use eagle_tests::cluster::text;
 
 use crate::{
     RuleResult,
+    cell::TAGS,
     connection::PASSWORD,
     deployment::WorldServers,
     events::faults::{self, EventOverlap, RoundEvent, during_burst, event},
@@ -95,6 +97,9 @@ fn change_password(it: &mut WorldServers<'_>) -> RuleResult {
     if it.recipe.is_cluster() && !it.recipe.has("shared-users") {
         return Ok(());
     }
+    if it.has_short_timeout && it.rng.bool() {
+        return revoke_during_stall(it);
+    }
     let (old, later) = (format!("p{}", it.rng.u32(..)), it.rng.u32(..).to_string());
     let (user, revocation) = match it.recipe.has("password") && it.rng.bool() {
         true => ("default", format!("CONFIG SET requirepass {PASSWORD}")),
@@ -121,6 +126,42 @@ fn change_password(it: &mut WorldServers<'_>) -> RuleResult {
         it.revoked.extend((replies[0] == "OK").then_some(guest));
     }
     Ok(())
+}
+
+/// A primary misses a revocation while it stalls. When it continues, it finds writes of that user
+/// which have arrived since: a whole one, and the end of a long one.
+fn revoke_during_stall(it: &mut WorldServers<'_>) -> RuleResult {
+    let stalled = it.primary();
+    if !it.succeeds(stalled, "ACL SETUSER writer on nopass allkeys +@all") {
+        return Ok(());
+    }
+    let revocation = ["ACL DELUSER writer", "ACL SETUSER writer -@all"][it.rng.usize(..2)];
+    let other = (stalled + 1) % it.hosts.len();
+    let is_served = |key: &String| {
+        matches!(it.node(stalled).ask(&format!("EXISTS {key}")), Some(RespValue::Integer(_)))
+    };
+    let key = TAGS.iter().map(|(tag, _)| format!("{tag}guest")).find(is_served).unwrap_or_default();
+    let mut guests = Vec::new();
+    for (len, first_len) in [(1, 0), (300_000, 299_000)] {
+        let Some(mut guest) = it.connect(stalled, 2) else { return Ok(()) };
+        let mut request = encode_all(&[words(&format!("SET {key} {}", "g".repeat(len)))]);
+        let rest = request.split_off(first_len);
+        if guest.call("AUTH writer any").is_some_and(|reply| text(&reply) == "OK") {
+            guest.exchange(&request, 0);
+            guests.push((guest, rest));
+        }
+    }
+    it.sleep(&[50]);
+    it.trace(format!("n{stalled}: paused"));
+    it.node(stalled).signal("STOP");
+    let is_revoked = (0..3).any(|_| it.succeeds(other, revocation));
+    guests.iter_mut().for_each(|(guest, rest)| drop(guest.exchange(rest, 0)));
+    it.node(stalled).signal("CONT");
+    let mut replies = guests.iter_mut().filter_map(|(guest, _)| guest.read());
+    match is_revoked && replies.any(|reply| text(&reply) == "OK") {
+        true => Err(format!("a revoked permission works: after a stall of n{stalled}")),
+        false => Ok(()),
+    }
 }
 
 fn change_secret(it: &mut WorldServers<'_>) -> RuleResult {

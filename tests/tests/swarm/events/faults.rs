@@ -10,6 +10,7 @@ use eagle_tests::failing_call::CallFault;
 
 use crate::{
     RuleResult,
+    connection::wait_for,
     deployment::{NODE_TIMEOUT_MS, WorldServers},
     events::{folders, operators},
     operation::{CommandWords, encode_all, now, words},
@@ -41,6 +42,13 @@ pub(crate) struct RoundEvent {
     pub run: fn(&mut WorldServers<'_>) -> RuleResult,
 }
 
+impl RoundEvent {
+    /// Whether the server may find its damage, or restart itself, at any later time.
+    pub(crate) fn is_lasting(&self) -> bool {
+        [DiskError, Exit].iter().all(|permit| self.permits.contains(permit))
+    }
+}
+
 pub(crate) const fn event(
     name: &'static str,
     shapes: ShapeSet,
@@ -53,6 +61,8 @@ pub(crate) const fn event(
 
 /// Their replies exceed the buffers of a socket.
 const STALLED_READS: usize = 8;
+/// How long writers continue on a hung disk.
+const UNSYNCED_MAX: Duration = Duration::from_secs(5);
 /// How long a thread sleeps at a mark.
 pub(crate) const MARK_DELAY: Duration = Duration::from_millis(20);
 const FAILING_DISK: &[PermittedFailure] = &[Outage, Exit, DiskError, NoMemory];
@@ -69,6 +79,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
     event("kill", ALL, EventOverlap::Any, &[Outage], kill),
     event("kill-during-start", ALL, EventOverlap::Any, &[Outage], kill_during_start),
     event("kill-at-mark", ALL, EventOverlap::Any, &[Outage, Exit], kill_at_mark),
+    event("killed-starts", ALL, EventOverlap::Any, &[Outage, Exit], kill_starts),
     event("kill-at-call", ALL, EventOverlap::Any, &[Outage, Exit], |it| arm_call(it, true)),
     event("failing-call", ALL, EventOverlap::Any, DAMAGED_DISK, |it| arm_call(it, false)),
     event("failing-reads", ALL, EventOverlap::Any, DAMAGED_DISK, fail_reads),
@@ -92,11 +103,7 @@ pub(crate) const FAULTS: &[RoundEvent] = &[
         let nodes = if it.rng.bool() { it.all().collect() } else { vec![it.victim()] };
         lose_power(it, &nodes).map(drop)
     }),
-    event("host-power-loss", WITH_FAILOVER, EventOverlap::First, &[Outage], |it| {
-        it.await_redundancy()?;
-        let victim = it.victim();
-        lose_power(it, &[victim]).map(drop)
-    }),
+    event("host-power-loss", WITH_FAILOVER, EventOverlap::First, &[Outage], lose_host_power),
     event("unsynced-power-loss", ALL, EventOverlap::Alone, &[Outage], lose_unsynced_writes),
     event("disk-error", ALL, EventOverlap::Any, FAILING_DISK, |it| {
         let faults =
@@ -281,6 +288,34 @@ fn kill_at_mark(it: &mut WorldServers<'_>) -> RuleResult {
     maybe_restart(it, victim)
 }
 
+/// A node is killed at most of the marks that its starts reach, one after the other.
+fn kill_starts(it: &mut WorldServers<'_>) -> RuleResult {
+    let victim = it.victim();
+    it.await_burst();
+    if it.rng.bool() { it.kill(victim) } else { it.stop(victim) }?;
+    for mark in (0..MARKS.len()).filter(|_| it.rng.u8(..3) > 0) {
+        it.hosts[victim].marks.set_action(mark, MarkAction::Kill);
+    }
+    loop {
+        it.start(victim);
+        let node = &mut it.hosts[victim].node;
+        let status = wait_for(|| {
+            let status = node.take_exit();
+            let is_over = status.is_some() || node.probe("/started");
+            Ok(is_over.then_some(status).ok_or("a node does not start".into()))
+        })?;
+        let Some(status) = status else { break };
+        it.judge_exit(victim, status)?;
+        // The supervisor handles a start that fails for another reason.
+        if status.code().is_some() {
+            it.start(victim);
+            break;
+        }
+    }
+    it.disarm_marks(victim);
+    Ok(())
+}
+
 /// Makes each node sleep once in this round at some marks, and returns those.
 pub(crate) fn delay_marks(it: &mut WorldServers<'_>) -> Vec<(Arc<MarkFile>, usize)> {
     let hosts = it.hosts.iter().filter(|_| it.recipe.has("slow-marks"));
@@ -311,6 +346,7 @@ fn step_clock(it: &mut WorldServers<'_>) -> RuleResult {
             || it.recipe.has("clock-skew") && !it.recipe.has("backup")
     };
     if let Some(victim) = it.rng.fork().choice(Vec::from_iter(it.all().filter(may_step))) {
+        it.round.last_victim = Some(victim);
         it.trace(format!("n{victim}: its clock is ahead"));
         it.hosts[victim].clock.advance(Duration::from_secs(3600));
         it.await_burst();
@@ -419,6 +455,15 @@ fn lose_disk(it: &mut WorldServers<'_>) -> RuleResult {
     Ok(())
 }
 
+/// The node may return with `sync always`, which says nothing of its earlier writes.
+fn lose_host_power(it: &mut WorldServers<'_>) -> RuleResult {
+    it.await_redundancy()?;
+    let victim = it.victim();
+    it.overrides.extend(it.rng.bool().then(|| "sync always".into()));
+    it.await_burst();
+    lose_power(it, &[victim]).map(drop)
+}
+
 /// Returns a time at which none of the nodes was running.
 fn lose_power(it: &mut WorldServers<'_>, nodes: &[usize]) -> RuleResult<u64> {
     it.await_burst();
@@ -491,11 +536,11 @@ fn hang_disk(it: &mut WorldServers<'_>) -> RuleResult {
     if !it.succeeds(0, "DEBUG STORAGE DELAY-SYNC 3600000") {
         return Ok(());
     }
-    // A script that waits for the disk exceeds `busy-reply-threshold`.
-    it.round.permits.insert(Busy);
     first.exchange(b"SET probe 1\r\n", 0);
     it.await_burst();
-    it.wait_until(FAILURE, |it| stalls(it).is_some_and(|count| Some(count) != before))?;
+    it.wait_at_most(UNSYNCED_MAX + Duration::from_secs(3), FAILURE, |it| {
+        stalls(it).is_some_and(|count| Some(count) != before)
+    })?;
     last.set_timeout(Duration::from_millis(200));
     let is_acknowledged = last.call("SET probe 2") == Some(RespValue::Simple("OK".into()));
     if is_acknowledged { Err(FAILURE.into()) } else { Ok(()) }
@@ -555,7 +600,7 @@ fn stall_reader(it: &mut WorldServers<'_>) -> RuleResult {
     Ok(())
 }
 
-fn fail_disk_visibly(it: &mut WorldServers<'_>) -> RuleResult {
+pub(crate) fn fail_disk_visibly(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.primary();
     if !it.succeeds(victim, "DEBUG STORAGE FAIL-SYNC 5") {
         return Ok(());

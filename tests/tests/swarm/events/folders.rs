@@ -14,14 +14,17 @@ use crate::{
     connection::wait_for,
     deployment::WorldServers,
     events::{
-        faults::{EventOverlap, RoundEvent, event},
+        faults::{self, EventOverlap, RoundEvent, event},
         operators::{restart, save},
     },
     node::NodeProcess,
     operation::now,
     oracle::{
         history::PermittedLoss,
-        replies::PermittedFailure::{DiskError, Outage},
+        replies::{
+            self,
+            PermittedFailure::{DiskError, Exit, Outage},
+        },
     },
     recipe::{ALL, REPLICAS, SINGLE, UNSHARDED, WITH_FAILOVER},
     world::SPARE_PORT_OFFSET,
@@ -70,6 +73,21 @@ pub(crate) fn add_redis_file(it: &mut WorldServers<'_>) {
     change_files(it, 0, &scripts);
 }
 
+/// Other programs leave entries in the data folders, and in that of the backup.
+pub(crate) fn add_stray_files(it: &mut WorldServers<'_>) {
+    const FILES: &str = "mkdir -p lost+found .snapshot; echo text >.nfs0001; : >notes.txt";
+    for index in it.all() {
+        fs::create_dir_all(&it.node(index).dir).expect("a writable folder");
+        change_files(it, index, &[FILES]);
+    }
+    let links = "ln -s loop loop; ln -s missing dangling";
+    run_shell(
+        &it.top,
+        &format!(r#"mkdir -p "$0"; cd "$0"; {FILES}; {links}"#),
+        "store/backup".as_ref(),
+    );
+}
+
 /// Runs one of these scripts in a node's folder, and syncs that. `$0` is a path beside it.
 fn change_files(it: &mut WorldServers<'_>, index: usize, scripts: &[&str]) {
     let script = scripts[it.rng.usize(..scripts.len())];
@@ -116,10 +134,21 @@ fn move_folder(it: &mut WorldServers<'_>, index: usize) {
 fn rename_folder(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     let (dir, other) = (it.node(victim).dir.clone(), it.node(victim).file("renamed"));
+    // Snapshots fail, and so do the files of a group.
+    let must_write = it.recipe.shape() & (SINGLE | REPLICAS) != 0
+        && !it.recipe.has_any("save snapshot-interval")
+        && !it.round.permits.contains(&Exit);
     it.await_burst();
     fs::rename(&dir, &other).expect("a writable folder");
-    it.sleep(&[0, 50, 1200]);
+    if it.rng.bool() {
+        it.ask(victim, &format!("CONFIG SET dir {}", other.display()));
+    }
+    it.sleep(&[50, 1200, 1200]);
     it.await_burst();
+    let refusal = it.ask(victim, "SET probe 1").as_ref().and_then(replies::refusal);
+    if must_write && refusal == Some(DiskError) && !dir.exists() {
+        return Err(format!("a refusal without a cause: in the renamed folder of n{victim}"));
+    }
     // The server may have created the folder again. A stop would wait for its last snapshot.
     it.kill(victim)?;
     let _ = fs::remove_dir_all(&dir);
@@ -140,9 +169,12 @@ fn delete_caches(it: &mut WorldServers<'_>, index: usize) {
     }
 }
 
-/// A server whose pools are deleted saves its data when it is stopped.
+/// A server whose pools are deleted saves its data when it is stopped, also if they have failed.
 fn delete_pools(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_burst();
+    if it.rng.bool() && !it.recipe.has("pmem") {
+        faults::fail_disk_visibly(it)?;
+    }
     run_shell(&it.node(0).dir, "find . -name 'shard-*' -delete || true", &it.top);
     it.sleep(&[0, 50, 1500]);
     it.await_burst();
@@ -244,6 +276,8 @@ fn place_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
     } else if it.recipe.has_any("flushes eviction") {
         // Only empty pools may be filled.
         it.round.losses.push(loss);
+    } else {
+        return Err("a placed snapshot is not refused: beside pools with data".into());
     }
     Ok(())
 }

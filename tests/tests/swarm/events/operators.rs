@@ -152,24 +152,24 @@ fn write_documents(it: &mut WorldServers<'_>) -> RuleResult {
 
 fn set_directives(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
-    set_directives_of(it, victim);
-    Ok(())
+    set_directives_of(it, victim)
 }
 
-fn set_directives_of(it: &mut WorldServers<'_>, victim: usize) {
+fn set_directives_of(it: &mut WorldServers<'_>, victim: usize) -> RuleResult {
     let mut lines = it.draw_directives(victim);
     it.rng.shuffle(&mut lines);
     for line in lines.iter().take(6) {
         let (name, value) = line.split_once(' ').expect("a value");
         it.await_burst();
-        settings::set(it, victim, name, value);
+        settings::set(it, victim, name, value)?;
     }
+    Ok(())
 }
 
 /// A node must start with the file that it has written.
 fn rewrite_config(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
-    set_directives_of(it, victim);
+    set_directives_of(it, victim)?;
     // `CONFIG SET` takes a limit that is too low for a start.
     if it.overrides.is_empty() && it.succeeds(victim, "CONFIG REWRITE") {
         it.stop(victim)?;
@@ -321,11 +321,15 @@ fn fail_over(it: &mut WorldServers<'_>) -> RuleResult {
 fn hand_over(it: &mut WorldServers<'_>) -> RuleResult {
     let old = it.primary();
     it.await_burst();
-    it.ask(old, "FAILOVER");
+    let has_begun = it.succeeds(old, "FAILOVER");
     it.wait_until("a FAILOVER does not end", |it| {
         it.await_burst();
         it.info(old, "replication", "master_failover_state").is_some_and(|it| it == "no-failover")
-    })
+    })?;
+    match has_begun && it.round.permits.contains(&Handover) && it.is_primary(old) {
+        true => Err(format!("a FAILOVER has no effect: on n{old}")),
+        false => Ok(()),
+    }
 }
 
 /// A planned failover between plain servers.

@@ -1,9 +1,9 @@
 //! A continuous backup must restore the state that the cells had at the time.
 
-use std::{fs, process::Command};
+use std::{fs, process::Command, time::Duration};
 
 use eagle_resp::RespValue;
-use eagle_tests::process::eagledb_path;
+use eagle_tests::{process::eagledb_path, wait::TIMEOUT};
 
 use crate::{
     RuleResult,
@@ -18,11 +18,14 @@ use crate::{
     statistics,
 };
 
+/// How far an undisturbed backup may lag: `backup-interval`, and much time for the upload.
+const LAG_MAX: Duration = Duration::from_secs(8);
+
 /// Waits until the backup of each primary has reached the present.
-pub(crate) fn await_backup(it: &mut WorldServers<'_>) -> RuleResult {
+pub(crate) fn await_backup(it: &mut WorldServers<'_>, limit: Duration) -> RuleResult {
     it.advance_clocks(if it.recipe.has("clock-skew") { SKEW_MS_MAX } else { 0 });
     let until_ms = it.wall_ms;
-    it.wait_until("the backup does not advance", |it| {
+    it.wait_at_most(limit, "a backup lags", |it| {
         it.advance_clocks(1);
         let primaries = Vec::from_iter(it.all().filter(|index| it.is_primary(*index)));
         let has_uploaded = |index: &usize| {
@@ -45,7 +48,8 @@ pub(crate) fn check_backup(
     rounds: &[RoundAudits],
     permits: &[PermittedFailure],
 ) -> RuleResult {
-    await_backup(it)?;
+    let is_calm = !it.round.permits.contains(&PermittedFailure::Outage);
+    await_backup(it, if is_calm { LAG_MAX } else { TIMEOUT })?;
     run_tool(it, &["verify", &it.backup_url()])
         .map_err(|message| format!("a backup fails its verification: {message}"))?;
     let (last, is_skewed) = (rounds.len() - 1, it.recipe.has("clock-skew"));

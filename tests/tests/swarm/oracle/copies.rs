@@ -1,21 +1,17 @@
 //! Replicas, snapshots and copies of folders must have the state that the primary had.
 
-use std::{collections::BTreeSet, fs};
+use std::fs;
 
-use eagle_resp::RespValue;
 use eagle_tests::{clock::TestClock, cluster::text, process::eagledb_path};
 
 use crate::{
     RuleResult,
     connection::{NodeConnection, wait_for},
     deployment::{NodeHost, WorldServers},
-    events::{folders, operators::DOCUMENT_TAGS},
+    events::folders,
     node::NodeProcess,
-    operation::{CellOperation, encode_all, words},
-    oracle::{
-        history::OperationRecord,
-        replies::{self, PermittedFailure},
-    },
+    operation::CellOperation,
+    oracle::{history::OperationRecord, replies},
     recipe::{CLUSTER, REPLICATED_CLUSTER, SINGLE},
     statistics,
 };
@@ -90,76 +86,6 @@ pub(crate) fn check_replicas(it: &mut WorldServers<'_>, audits: &RoundAudits) ->
         }
         Ok(Ok(()))
     })
-}
-
-/// All nodes must have the same keys, also outside the cells.
-pub(crate) fn check_keyspaces(it: &mut WorldServers<'_>) -> RuleResult {
-    // A listing may fail for a damaged key, and skewed clocks hide different ones.
-    if it.round.permits.contains(&PermittedFailure::Damage) || it.recipe.has("clock-skew") {
-        return Ok(());
-    }
-    wait_for(|| {
-        it.supervise()?;
-        let all: RuleResult<Vec<_>> =
-            it.hosts.iter().map(|host| read_keyspace(it, &host.node)).collect();
-        Ok(all.and_then(|all| {
-            let differs =
-                |pair: &[BTreeSet<_>]| pair[0].symmetric_difference(&pair[1]).next().cloned();
-            let difference = all.windows(2).find_map(differs).filter(|_| !it.recipe.is_cluster());
-            difference.map_or(Ok(()), |key| Err(format!("a replica differs: in {key:?}")))
-        }))
-    })
-}
-
-/// The indexes and keys of a node, with the tags of documents and the lengths of ballast. `SCAN`
-/// must find the same keys as `KEYS`, and a search the same number of documents.
-fn read_keyspace(
-    it: &WorldServers<'_>,
-    node: &NodeProcess,
-) -> RuleResult<BTreeSet<(String, String)>> {
-    let lost = || format!("a replica differs: {} is down", node.name);
-    let mut connection = NodeConnection::open(node.port, 2).ok_or_else(lost)?;
-    let names = |reply: &RespValue| BTreeSet::from_iter(replies::parts(reply).iter().map(text));
-    let keys = names(&connection.call("KEYS *").ok_or_else(lost)?);
-    let (mut scanned, mut cursor) = (BTreeSet::new(), None);
-    while cursor.as_deref() != Some("0") {
-        let line = format!("SCAN {} COUNT {}", cursor.unwrap_or("0".into()), keys.len() / 3 + 1);
-        let reply = connection.call(&line).ok_or_else(lost)?;
-        let [next, page] = replies::parts(&reply) else { return Err(lost()) };
-        scanned.extend(names(page));
-        cursor = Some(text(next));
-    }
-    if let Some(key) = keys.symmetric_difference(&scanned).next() {
-        return Err(format!("a scan differs from KEYS: in {key} on {}", node.name));
-    }
-    let read = |key: &String| match key {
-        _ if key.starts_with("doc:") => words(&format!("HGET {key} t")),
-        _ if key.contains("ballast") => words(&format!("STRLEN {key}")),
-        _ => words("PING"),
-    };
-    let reads = Vec::from_iter(keys.iter().map(read));
-    let values = connection.exchange(&encode_all(&reads), reads.len()).ok_or_else(lost)?;
-    let values = Vec::from_iter(values.iter().map(text));
-    let may_lack_index = !it.has_index
-        || it
-            .recipe
-            .has_any("flushes placed-snapshot restore-snapshot restore-folder unsynced-power-loss");
-    for tag in (0..DOCUMENT_TAGS).filter(|_| it.recipe.has("documents")).map(|it| format!("t{it}"))
-    {
-        let found = connection.call(&format!("FT.SEARCH docs @t:{{{tag}}} LIMIT 0 0"));
-        let (found, count) =
-            (found.ok_or_else(lost)?, values.iter().filter(|it| **it == tag).count());
-        let is_missing = matches!(found, RespValue::Error(_)) && may_lack_index;
-        if !is_missing && replies::parts(&found) != [RespValue::Integer(count as i64)] {
-            let (found, name) = (replies::show(&found), &node.name);
-            return Err(format!(
-                "a search differs from a scan: {found} instead of {count} on {name}"
-            ));
-        }
-    }
-    let indexes = names(&connection.call("FT._LIST").ok_or_else(lost)?);
-    let indexes = indexes.into_iter().map(|name| (name, "an index".into()));
-    Ok(keys.into_iter().zip(values).chain(indexes).collect())
 }
 
 /// Audits a snapshot of the primary's volume. With a bad byte in it, the start or a read may fail,

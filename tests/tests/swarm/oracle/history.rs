@@ -86,6 +86,8 @@ pub(crate) struct RoundHistory {
     pub losses: Vec<PermittedLoss>,
     /// What a subscriber got, if one stayed connected.
     pub heard: Option<ChannelMessages>,
+    /// The node that its last event has hit.
+    pub last_victim: Option<usize>,
     /// What was done to the servers, and when.
     pub trace: Vec<(u64, String)>,
 }
@@ -143,6 +145,12 @@ impl RoundHistory {
             }
             return Ok(Some(record));
         };
+        // `DEBUG` needs confirmed users, for which a transaction does not wait.
+        let is_unconfirmed = replies::show(refused).contains("not caught up with the shared users")
+            && record.operation.commands.iter().any(|command| command.has_word("DEBUG"));
+        if is_unconfirmed && record.operation.is_read {
+            return Ok(None);
+        }
         if !replies::refusal(refused).is_some_and(|permit| self.permits.contains(&permit)) {
             return Err(format!("a refusal without a cause: {}\n{record}", replies::show(refused)));
         }

@@ -54,7 +54,8 @@ impl ModelServer {
             false => (eagledb_path(), "pool none\nshards 1\nspin-us 0\nadmin-port 0"),
         };
         let clock = TestClock::new();
-        node.write_config(&[&[own.to_owned()], directives].concat());
+        // Its connection is idle until the world has ended.
+        node.write_config(&[&[format!("{own}\ntimeout 0")], directives].concat());
         node.start(&binary, &clock, &[]);
         let mut connection = node.await_connection(recipe.protocol())?;
         // Keys then expire only as a result of the steps.

@@ -1,5 +1,5 @@
-//! What `CONFIG SET` has set stays: through failovers, when a server restarts itself, and through
-//! any start after `CONFIG REWRITE`.
+//! `CONFIG SET` sets what was asked for. That stays through failovers, when a server restarts
+//! itself, and through any start after `CONFIG REWRITE`.
 
 use eagle_resp::RespValue;
 use eagle_tests::{cluster::text, wait::TIMEOUT};
@@ -18,8 +18,19 @@ fn value_of(reply: &RespValue) -> Option<String> {
     replies::parts(reply).get(1).map(text)
 }
 
+/// The words of a value, with sizes in bytes.
+fn canonical(value: &str) -> String {
+    let word = |word: &str| {
+        let size = [("kb", 10), ("mb", 20), ("gb", 30)]
+            .into_iter()
+            .find_map(|(unit, shift)| Some(word.strip_suffix(unit)?.parse::<u64>().ok()? << shift));
+        size.map_or(word.replace("replica", "slave"), |bytes| bytes.to_string())
+    };
+    format!(" {} ", Vec::from_iter(value.split(' ').map(word)).join(" "))
+}
+
 /// Sets a directive on a node, and records the value that the node then shows.
-pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &str) {
+pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &str) -> RuleResult {
     let requests = [
         [words("CONFIG SET"), vec![name.into(), value.into()]].concat(),
         words(&format!("CONFIG GET {name}")),
@@ -28,13 +39,21 @@ pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &s
     let replies = connection.and_then(|mut it| it.exchange(&encode_all(&requests), 2));
     let reply = replies.as_ref().map(|replies| text(&replies[0]));
     it.trace(format!("n{index}: CONFIG SET {name} {value} => {reply:?}"));
+    let shown = replies.and_then(|replies| value_of(&replies[1]));
+    // The limits of other classes of clients are shown too.
+    if let Some(shown) = shown.as_ref().filter(|_| reply.as_deref() == Some("OK"))
+        && !canonical(shown).contains(&canonical(value))
+    {
+        return Err(format!("a setting has no effect: {name} is {shown}, not {value}"));
+    }
     let settings = &mut it.hosts[index].settings;
     if settings.get(name) != Some(&None) {
-        match replies.and_then(|replies| value_of(&replies[1])) {
+        match shown {
             Some(shown) => settings.insert(name.into(), Some(shown)),
             None => settings.remove(name),
         };
     }
+    Ok(())
 }
 
 /// Compares the nodes that are running with their records.
