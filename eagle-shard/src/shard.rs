@@ -209,8 +209,7 @@ pub struct ShardUsage {
 pub struct ExecOptions {
     /// Whether access stamps are updated. False for a client with `CLIENT NO-TOUCH`.
     pub records_access: bool,
-    /// Whether expired keys are removed on access; they are hidden either way. False for a read
-    /// while writes are paused. Must be true for a write.
+    /// Whether expired keys are removed on access, or only hidden. Must be true for a write.
     pub removes_expired: bool,
     /// Whether lookups count as hits and misses. False for the auxiliary steps of a command.
     pub counts_lookups: bool,
@@ -322,6 +321,7 @@ pub struct Shard {
     pub(crate) foreign_slots: Option<Arc<SlotBits>>,
     /// The options of the current command.
     pub(crate) exec_options: ExecOptions,
+    pub(crate) expired_keys: crate::keyspace::expired::ExpiredKeys,
     /// Whether an atomic group of changes is in progress.
     pub(crate) is_in_atomic_group: bool,
     pub(crate) space: SpaceAccount,
@@ -404,6 +404,7 @@ impl Shard {
             last_slot_scan: None,
             error_line: String::new(),
             exec_options: ExecOptions::default(),
+            expired_keys: Default::default(),
             is_in_atomic_group: false,
             space: SpaceAccount::default(),
             slice_limits: SliceLimits::of_server(),
@@ -546,6 +547,7 @@ impl Shard {
     pub(crate) fn reserve_before_run(&mut self, call: &Call<'_>) -> Result<(), Error> {
         if call.spec.writes() {
             self.stats.writes += 1;
+            self.protect_sources(call);
             return self.reserve_for_command(call);
         }
         self.exec_options.removes_expired = self.exec_options.removes_expired

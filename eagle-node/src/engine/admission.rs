@@ -26,7 +26,6 @@ use eagle_shard::{
         admission::{Admission, WriteRefusal},
         write_size::{SpaceClass, WriteSize},
     },
-    shard::Shard,
     spec::CommandFlags,
 };
 
@@ -143,21 +142,6 @@ impl ShardEngine {
         let admitted = self.run_removals(|shard| shard.admit_write(bytes));
         self.request_remote_eviction();
         if source.is_replayed() { Ok(()) } else { admitted.or(Err(WriteRefusal::Memory)) }
-    }
-
-    /// Runs work that may evict or expire keys, after [`Self::protect_locked_keys`]. It keeps
-    /// expired keys while the node loads, because a later command in the AOF may extend a TTL.
-    pub(crate) fn run_removals<T>(&mut self, work: impl FnOnce(&mut Shard) -> T) -> T {
-        let first_change = self.begin_isolation_check();
-        let was_expiring = self.shard.active_expire;
-        self.shard.active_expire &= !self.is_node_loading();
-        let result = work(&mut self.shard);
-        self.shard.active_expire = was_expiring;
-        if let Some(first) = first_change {
-            self.assert_changes_are_isolated(None, first);
-        }
-        self.propagate_removals();
-        result
     }
 
     /// Whether a write is larger than `maxmemory`, so that it would evict all keys and then itself.

@@ -103,20 +103,23 @@ impl ShardEngine {
             let must_finish = context.meta.spec.writes() && self.must_finish(client);
             self.shard.set_transaction_rules(must_finish, context.meta.follows_other_writes());
         }
-        let first_change = self.begin_isolation_check();
+        self.assert_no_removal_is_pending();
+        let read_mark = (!options.removes_expired).then(|| self.shard.change_mark());
         if context.meta.spec.writes() {
             self.count_searched_write(context);
         }
         let block_ms = run(&mut self.shard, &mut call, options);
-        if let Some(first) = first_change {
-            self.assert_is_isolated(client, context, call.reply.out.get(reply_start), first);
+        if !self.locks.is_empty() {
+            self.assert_is_isolated(client, context, call.reply.out.get(reply_start));
         }
         if let Some(client) = lock_holder {
             self.shard.set_transaction_rules(false, false);
             self.promise_prepared_space(client);
         }
         self.end_command(transaction);
-        if self.shard.has_changes() {
+        if let Some(mark) = read_mark {
+            self.end_read(context, mark);
+        } else if self.shard.has_changes() || context.meta.source.is_replayed() {
             self.collect_own_changes(context, (&call.reply, reply_start), lock_holder);
         }
         if !context.meta.scope.may_wait()
@@ -164,10 +167,15 @@ impl ShardEngine {
         lock_holder: Option<ClientId>,
     ) {
         let reply = if reply.is_truncated() { &[][..] } else { &reply.out[start..] };
-        if !context.meta.source.is_replayed() && self.is_writable_replica() {
+        let is_local = self.is_local_write(context);
+        if !self.shard.has_changes() {
+            return self.propagate_unchanged(context, reply, lock_holder);
+        } else if is_local {
             self.record_replica_local_keys();
+        } else {
+            self.propagate(Some((context, reply)), lock_holder);
         }
-        self.collect_changes(Some((context, reply)), lock_holder);
+        self.take_changes();
     }
 
     /// The shard's execution options for a command.
@@ -182,8 +190,7 @@ impl ShardEngine {
         ExecOptions {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
-            // A replica removes no expired keys: its primary decides which have expired.
-            removes_expired: writes || self.may_remove_expired(client, context),
+            removes_expired: writes || self.runs_as_write(client, context),
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
@@ -217,22 +224,6 @@ impl ShardEngine {
             self.storage.request_durability(durable_position, self.gate.watermarks());
         }
         durable_position
-    }
-
-    /// Whether a read command removes the expired keys that it encounters.
-    #[inline]
-    fn may_remove_expired(&self, client: Option<ClientId>, context: &RequestContext<'_>) -> bool {
-        let spec = context.meta.spec;
-        if !self.locks.is_empty() && self.shares_lock(client, context) {
-            return false;
-        }
-        if !context.meta.source.is_client() {
-            return true;
-        }
-        // A keyless command does not check locks.
-        let may_see_uncommitted =
-            self.transactions.has_uncommitted_writes() && spec.keys.is_empty();
-        (!self.keeps_expired_keys || context.meta.is_step_of_write) && !may_see_uncommitted
     }
 
     /// Whether the command that just ran may have used keys that it does not name.
@@ -306,23 +297,26 @@ impl ShardEngine {
         }
     }
 
-    /// Passes the shard's changes to replicas, the journal and watches, and leaves them in
-    /// `changes`. The arguments are those of [`Self::propagate`].
+    /// Passes changes that no write has made to replicas, the journal and watches, and adds them to
+    /// `changes`.
+    #[inline]
+    pub(crate) fn collect_changes(&mut self) {
+        if self.shard.has_changes() {
+            self.propagate(None, None);
+            self.take_changes();
+        }
+    }
+
+    /// The same without replicas.
     #[cold]
-    pub(crate) fn collect_changes(
-        &mut self,
-        executed: Option<(&RequestContext<'_>, &[u8])>,
-        transaction: Option<ClientId>,
-    ) {
-        debug_assert!(self.changes.is_empty(), "the earlier ones were distributed");
-        self.propagate(executed, transaction);
+    fn take_changes(&mut self) {
         journal::record_changed_keys(self);
-        self.shard.take_changes(&mut self.changes);
         if !self.watched_keys.is_empty() {
-            let visible =
-                self.changes.iter().filter(|it| it.event.class.contains(EventClass::CHANGE));
+            let changes = self.shard.changes().iter();
+            let visible = changes.filter(|it| it.event.class.contains(EventClass::CHANGE));
             visible.for_each(|change| self.watched_keys.touch_key(&self.shard, change));
         }
+        self.shard.take_changes(&mut self.changes);
     }
 
     /// Tells the shard to report only the classes of changes that are needed now. `CHANGE` is any

@@ -1,17 +1,16 @@
 //! The isolation rule: **nobody changes a key that another has locked, or reads one that another
 //! has locked exclusively.**
 //!
-//! Keys change in [`ShardEngine::execute`] and [`ShardEngine::run_removals`]. Builds with debug
-//! assertions check the rule in both: for the keys that a command names, and for all changes that
-//! the shard records.
+//! Keys change in [`ShardEngine::execute`] and [`ShardEngine::run_removals`]. All builds assert the
+//! rule in both: for the keys that a command names, and for all changes that the shard records.
 //!
 //! | who uses keys | how it keeps the rule |
 //! | --- | --- |
 //! | a client's request | it waits in the lock table |
 //! | a local or direct transaction | it begins with free keys, and locks them before it yields |
 //! | a woken client | it waits until all its keys on the shard are free (`core::blocked::serving`) |
-//! | active expiry, eviction | they skip locked keys |
-//! | a read that finds an expired key or field, `PFCOUNT` | it changes nothing if it shares a lock |
+//! | expiry, eviction | they skip locked keys (`removals`) |
+//! | `PFCOUNT` | it stores its estimate only if nobody else has locked the key |
 //! | expiry on a writable replica | it retries a locked key at the next tick |
 //! | a rule of a time series | its command locks the linked keys, or waits until no key is locked |
 //! | `FT.DROPINDEX DD` | its slices skip locked documents, and its end locks all keys |
@@ -34,44 +33,12 @@ use crate::{
 };
 
 impl ShardEngine {
-    /// Whether a read may use a key on which another has a shared lock. It must not remove that key
-    /// then, because the time stands still for the other.
-    #[cold]
-    pub(super) fn shares_lock(
-        &self,
-        client: Option<ClientId>,
-        context: &RequestContext<'_>,
-    ) -> bool {
-        let (spec, args, locks) = (context.meta.spec, context.args, &self.locks);
-        if locks.has_other_all_keys_holder(client, true) {
-            return true;
-        }
-        let is_shared = |key| !locks.is_write_locked(key) && locks.excludes(client, true, key);
-        locks.has_shared_key_locks()
-            && (spec.keys.is_empty()
-                || spec.uses_any_key(args)
-                || spec.follows_links(args) && self.may_have_links(context)
-                || context.key_hashes(self.hash_seed).any(is_shared))
-    }
-
-    fn may_have_links(&self, RequestContext { meta, args, .. }: &RequestContext<'_>) -> bool {
-        self.shard.may_have_links(meta.spec.key_indices(*args).map(|at| &args[at]))
-    }
-
-    /// The number of recorded changes so far, if the next ones must be checked.
-    #[inline(always)]
-    pub(super) fn begin_isolation_check(&self) -> Option<usize> {
-        (cfg!(debug_assertions) && !self.locks.is_empty())
-            .then(|| self.shard.changes().iter().count())
-    }
-
     /// Asserts the rule for a command that has just run. A malformed one fails without locks.
     pub(super) fn assert_is_isolated(
         &self,
         client: Option<ClientId>,
         context: &RequestContext<'_>,
         reply_type: Option<&u8>,
-        first_change: usize,
     ) {
         let spec = context.meta.spec;
         // A job, and the transaction of a sliced removal, have another ID than the lock's holder.
@@ -90,12 +57,12 @@ impl ShardEngine {
             "{} has used a key that another has locked",
             spec.name
         );
-        self.assert_changes_are_isolated(client, first_change);
+        self.assert_changes_are_isolated(client);
     }
 
-    /// Asserts the rule for the changes from `first` on, which a client or nobody has made.
-    pub(super) fn assert_changes_are_isolated(&self, client: Option<ClientId>, first: usize) {
-        for change in self.shard.changes().iter().skip(first) {
+    /// Asserts the rule for the pending changes, which a client or nobody has made.
+    pub(super) fn assert_changes_are_isolated(&self, client: Option<ClientId>) {
+        for change in self.shard.changes().iter() {
             let key = self.shard.key(change.key).hashed.hash.raw();
             assert!(
                 !change.event.class.intersects(EventClass::CHANGE | EventClass::INTERNAL)

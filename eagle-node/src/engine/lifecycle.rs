@@ -20,7 +20,7 @@ use crate::{
 
 impl ShardEngine {
     /// Admits this shard's part of a client's transaction, whose keys are not locked yet. A part of
-    /// no size never waits. The caller distributes the `changes`, which are evictions.
+    /// no size never waits.
     ///
     /// A refused part must not write, but a script may still read, so it needs its
     /// [`Self::finish`] too. One that waits has not begun.
@@ -42,10 +42,6 @@ impl ShardEngine {
             // A script that locks all shards may write its arguments to any of them.
             let shards = if size.is_estimate { usize::from(self.cores) } else { 1 };
             refusal = self.admit_write(size.bytes / shards, source).err();
-            // `WATCH` and replicas must learn of evictions before the keys are locked.
-            if self.shard.has_changes() {
-                self.collect_changes(None, None);
-            }
             if refusal.is_none() && self.waits_for_memory(now) {
                 return Admission::Waits;
             }

@@ -210,19 +210,9 @@ impl LockTable {
     /// Whether the lock of another than this client forbids it to change a key, or to read it.
     pub(super) fn excludes(&self, client: Option<ClientId>, writes: bool, key: u64) -> bool {
         let is_own = |lock: &KeyLock| client.is_some() && lock.holder == client;
-        self.has_other_all_keys_holder(client, writes)
-            || self.locked.get(&key).is_some_and(|lock| lock.blocks(writes) && !is_own(lock))
-    }
-
-    /// The same for the locks on all keys.
-    pub(super) fn has_other_all_keys_holder(&self, client: Option<ClientId>, writes: bool) -> bool {
         (writes || self.is_all_exclusive)
             && self.all_keys_holders.iter().any(|holder| Some(*holder) != client)
-    }
-
-    /// Whether some single key has a shared lock.
-    pub(super) fn has_shared_key_locks(&self) -> bool {
-        self.locked.len() > self.exclusive_count
+            || self.locked.get(&key).is_some_and(|lock| lock.blocks(writes) && !is_own(lock))
     }
 
     /// Whether a key is locked exclusively.
@@ -653,7 +643,6 @@ impl ShardEngine {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        self.assert_removals_are_propagated();
         let writes = context.meta.spec.writes();
         if kind.locks_all() {
             self.locks.lock_all_keys(Some(client), writes);

@@ -19,6 +19,7 @@ pub(crate) mod lifecycle;
 pub mod locks;
 pub(crate) mod memory_limit;
 mod memory_pressure;
+mod removals;
 pub mod replication;
 pub mod request;
 pub(crate) mod tiering_reserve;
@@ -68,7 +69,7 @@ pub struct ShardEngine {
     config: Arc<Config>,
     hash_seed: u64,
     pub(crate) shard: Shard,
-    /// The changes of the last call, which the core distributes to clients before the next.
+    /// The changes that the core has yet to distribute to clients.
     pub(crate) changes: ChangeList,
     /// The classes of changes that clients need.
     pub(crate) client_events: EventClass,
@@ -121,7 +122,7 @@ pub struct ShardEngine {
     memory: MemoryAccounting,
     pressure: MemoryPressure,
     pub(crate) latency_events: LatencyEvents,
-    /// Reads remove no expired keys: clients are paused, or another server decides on expiry.
+    /// Only writes remove expired keys: clients are paused, or another server decides on expiry.
     pub(crate) keeps_expired_keys: bool,
     /// The node is shutting down: the core starts no new requests.
     pub(crate) draining: bool,

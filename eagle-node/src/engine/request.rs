@@ -126,8 +126,7 @@ pub struct RequestMeta {
     pub no_touch: bool,
     /// It is an auxiliary step of a multi-shard command, so it counts no hit or miss.
     pub is_auxiliary: bool,
-    /// It is a step of a write command. Even if it only reads, it removes the expired keys that it
-    /// finds, because replicas would use them when they run that command.
+    /// It is a step of a write command. Even if it only reads, it runs as a write.
     pub is_step_of_write: bool,
     /// It is one of several writes of a command. The limit on cold records must not refuse it,
     /// and a lack of space must undo the others, because they may have run.

@@ -59,11 +59,6 @@ impl TransactionTable {
         self.coordinated.is_empty() && self.participating.is_empty()
     }
 
-    /// Whether this core's shard has written for a transaction that is not committed.
-    pub(crate) fn has_uncommitted_writes(&self) -> bool {
-        !self.participating.is_empty()
-    }
-
     /// Whether a transaction keeps keys of this shard locked until its part is synced.
     pub(crate) fn awaits_sync(&self) -> bool {
         self.participating.values().any(|part| part.prepared == Some(DurabilityLevel::Synced))
@@ -240,7 +235,6 @@ impl ShardEngine {
         client: Option<(CoreId, ConnId)>,
         spec: &CommandSpec,
     ) -> Option<TransactionId> {
-        self.assert_removals_are_propagated();
         let client = client?;
         // A snapshot is taken between two groups of records, and writes nothing.
         if self.transactions.participating.is_empty()

@@ -525,9 +525,15 @@ impl Shard {
         !self.changes.is_empty()
     }
 
-    /// Moves the pending changes into an empty list. Swaps the buffers to reuse the allocation.
+    /// Moves the pending changes to the end of a list. Swaps the buffers if that is empty.
     pub fn take_changes(&mut self, into: &mut ChangeList) {
         self.changes.recorded_effect = None;
+        if !into.is_empty() {
+            let (start, list) = (into.keys.len(), self.changes.list.drain(..));
+            into.list
+                .extend(list.map(|(db, it, key)| (db, it, start + key.start..start + key.end)));
+            return into.keys.append(&mut self.changes.keys);
+        }
         into.wanted_classes = self.changes.wanted_classes;
         std::mem::swap(&mut self.changes, into);
         std::mem::swap(&mut self.changes.dirty_keys, &mut into.dirty_keys);

@@ -19,6 +19,7 @@ pub mod change_counter;
 pub(crate) mod copy;
 pub(crate) mod databases;
 pub(crate) mod digest;
+pub(crate) mod expired;
 pub(crate) mod export;
 pub(crate) mod flush;
 pub(crate) mod prefetch;
@@ -134,9 +135,8 @@ pub(crate) struct NewValue<'a> {
 }
 
 impl Shard {
-    /// Finds a key that has not expired. An expired key is removed and counted, unless the
-    /// [`ExecOptions`](crate::shard::ExecOptions) forbids that. For a replicated command, a key
-    /// expires only when the other server deletes it.
+    /// Finds a key that has not expired. An expired key is removed or hidden (`expired`). For a
+    /// replicated command, a key expires only when the other server deletes it.
     #[inline]
     pub fn find(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         let found = self.find_even_if_expired(db, key)?;
@@ -144,7 +144,7 @@ impl Shard {
             && !self.exec_options.is_replicated
             && self.has_expired(found, now)
         {
-            if self.exec_options.removes_expired {
+            if self.removes_or_hides(db, key) {
                 self.expire(db, key.hashed, found);
             }
             return None;

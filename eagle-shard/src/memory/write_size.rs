@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// Maximum size of a tombstone without its key, in bytes.
-pub(super) const TOMBSTONE_BYTES_MAX: usize = 48;
+pub(crate) const TOMBSTONE_BYTES_MAX: usize = 48;
 /// A record of this size does not fit in one extent of the usual size.
 const RUN_BYTES_MIN: u32 = 1 << 20;
 

@@ -5,6 +5,7 @@ mod limits;
 mod order;
 mod output_buffer;
 pub(crate) mod rewind;
+mod writable;
 
 use std::{
     fs, thread,

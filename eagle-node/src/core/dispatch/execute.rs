@@ -3,7 +3,7 @@
 use eagle_resp::{Reply, ReplyReferences};
 use eagle_shard::{
     call::Call,
-    memory::{admission::Admission, write_size::WriteSize},
+    memory::admission::Admission,
     shard::{ExecOptions, Shard},
 };
 
@@ -15,9 +15,9 @@ use crate::{
     engine::{
         execute::{ExecOutcome, NoReply},
         latency_events::LatencyEvent,
-        request::{RequestContext, RequestId, RequestKind, RequestSource},
+        request::{RequestContext, RequestId, RequestKind},
     },
-    origin::{ClientId, TurnTime},
+    origin::ClientId,
 };
 
 impl Core {
@@ -157,22 +157,6 @@ impl Core {
             self.engine.record_latency(event, us, context.now);
         }
         admission
-    }
-
-    /// Calls `ShardEngine::begin`, and tells clients of the keys that it has evicted.
-    pub(crate) fn begin_part(
-        &mut self,
-        client: ClientId,
-        size: WriteSize,
-        source: RequestSource,
-        now: TurnTime,
-    ) -> Admission {
-        let outcome = self.engine.begin(client, size, source, now);
-        if !self.engine.changes.is_empty() {
-            self.ongoing.keyspace_events.current_client = None;
-            self.notify_changes();
-        }
-        outcome
     }
 
     /// Disconnects the current command's client because its reply was truncated, unless the client

@@ -299,7 +299,7 @@ fn begin_parts(home: &mut Core, session: &Session, plan: &TransactionPlan, now: 
         // A full pool evicts during the writes, and needs to know which keys are locked.
         let outcome = match core.engine.shard.must_evict_for_pool() {
             true => Admission::Waits,
-            false => core.begin_part(client, size, session.options.source, now),
+            false => core.engine.begin(client, size, session.options.source, now),
         };
         if outcome != Admission::Waits {
             reserved.insert(id);
@@ -686,10 +686,11 @@ fn finish_parts(home: &mut Core, now: TurnTime) {
     cores.iter().for_each(|id| core_at(home, id).engine.finish(client, &[], false));
     for id in called.iter() {
         let core = core_at(home, id);
+        core.remove_hidden_keys();
         if core.can_serve_blocked() {
             core.serve_ready_keys(now);
-            collect_stream(home, id);
         }
+        collect_stream(home, id);
     }
 }
 

@@ -204,10 +204,19 @@ impl Core {
 
     /// Distributes the changes that no command caused: expirations and evictions.
     pub(crate) fn notify_auto_removals(&mut self) {
-        if self.engine.shard.has_changes() {
+        self.engine.collect_changes();
+        if !self.engine.changes.is_empty() {
             self.ongoing.keyspace_events.current_client = None;
-            self.engine.collect_changes(None, None);
             self.notify_changes();
+        }
+    }
+
+    /// After a transaction, removes the expired keys that it has read.
+    #[inline]
+    pub(crate) fn remove_hidden_keys(&mut self) {
+        if self.engine.shard.has_hidden_keys() {
+            self.engine.remove_hidden_keys();
+            self.notify_auto_removals();
         }
     }
 

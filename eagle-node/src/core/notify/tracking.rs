@@ -238,8 +238,8 @@ impl Core {
         self.ongoing.tracking.lost_slots = (begin > 0).then_some((slots, begin));
     }
 
-    /// Sends invalidations for the expired keys that a read could not remove, because others have
-    /// a shared lock. Overlapping readers may hold that for long.
+    /// Sends invalidations for the expired keys that a read has found, and that stay while they
+    /// are locked. Overlapping readers may hold a shared lock for long.
     #[cold]
     pub(crate) fn invalidate_expired_keys(&mut self, context: &RequestContext<'_>) {
         let RequestContext { meta, args, now, .. } = *context;

@@ -108,7 +108,6 @@ impl Core {
             {
                 work.command.fail(Error::Message(line));
             }
-            self.notify_auto_removals();
         }
         let refusal = match work.transaction {
             None => self.offloaded_write_error(&meta),
@@ -129,7 +128,6 @@ impl Core {
                 // As in Redis, `maxmemory` does not refuse a command that has started. Nor does it
                 // wait for evictions, because it may have locked the only victims itself.
                 _ = self.engine.admit_write(bytes, meta.source);
-                self.notify_auto_removals();
                 WakeOn::NextTurn
             }
             Ok(SliceProgress::Removes(_, _, bytes)) if work.transaction.is_none() => {
@@ -161,7 +159,7 @@ impl Core {
         // It is not the client's, which may end another transaction meanwhile.
         let client = (self.id, ConnId { generation: index, ..NO_CLIENT });
         let size = WriteSize { bytes, ..WriteSize::short(SpaceClass::Removes) };
-        match self.begin_part(client, size, meta.source, now) {
+        match self.engine.begin(client, size, meta.source, now) {
             Admission::Waits => return WakeOn::Space,
             Admission::Runs if !self.engine.shard.is_pool_low() => {
                 self.engine.coordinate(client.1);

@@ -377,7 +377,7 @@ impl Core {
 
     /// Serves what has waited for keys that were just unlocked.
     pub(crate) fn serve_after_unlock(&mut self, now: TurnTime) {
-        self.engine.propagate_deferred_deletions();
+        self.remove_hidden_keys();
         self.serve_unlocked_ready_keys(now);
         self.serve_lock_waiters(now);
     }
@@ -456,7 +456,7 @@ impl Core {
     ) {
         let (meta, client) = (&request.meta, (from, request.conn));
         let outcome = match meta.spec.writes() {
-            true => self.begin_part(client, meta.write_estimate, meta.source, context.now),
+            true => self.engine.begin(client, meta.write_estimate, meta.source, context.now),
             false => Admission::Runs,
         };
         if outcome == Admission::Waits {

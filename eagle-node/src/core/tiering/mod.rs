@@ -152,7 +152,6 @@ fn resume_woken(core: &mut Core, now: TurnTime) {
     if retries {
         waits.retry_pins.drain(..).for_each(|pins| core.engine.shard.unpin_records(pins));
         core.engine.locks.unlock(&std::mem::take(&mut waits.ready_key_locks));
-        core.engine.propagate_deferred_deletions();
         // Blocked clients precede the requests that have waited for the same records.
         core.serve_unlocked_ready_keys(now);
     }

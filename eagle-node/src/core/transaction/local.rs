@@ -26,7 +26,7 @@ pub(super) fn run(
         // A release may commit this core's log, which is impossible within the group.
         hold::release(home, now);
     }
-    let outcome = write_size.map(|size| home.begin_part((home.id, conn), size, source, now));
+    let outcome = write_size.map(|size| home.engine.begin((home.id, conn), size, source, now));
     if outcome == Some(Admission::Waits) {
         return false;
     }
@@ -43,6 +43,7 @@ pub(super) fn run(
         }
     }
     if opened_group {
+        home.remove_hidden_keys();
         home.serve_ready_keys(now);
     }
     true

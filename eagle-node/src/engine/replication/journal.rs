@@ -145,9 +145,7 @@ fn advance(engine: &mut ShardEngine) {
 fn add_point(engine: &mut ShardEngine) {
     let Some(journal) = engine.shared.key_journal.of_core(engine.id) else { return };
     let (written, end) = (engine.gate.watermarks().written, journal.end());
-    let is_unlocked = engine.locks.is_empty()
-        && engine.transactions.is_empty()
-        && engine.replication.deferred_deletions.is_empty();
+    let is_unlocked = engine.locks.is_empty() && engine.transactions.is_empty();
     let recorder = &mut engine.journal;
     recorder.check_written(written);
     let lacks_point = recorder.sent.is_none() && recorder.ready.is_none();
@@ -178,8 +176,7 @@ fn add_point(engine: &mut ShardEngine) {
 /// Appends the keys since the last point that are still locked. `None` if there is no point to
 /// be had that way.
 fn record_locked_keys_again(engine: &ShardEngine, journal: CoreJournal<'_>) -> Option<()> {
-    let (locks, stream) = (&engine.locks, &engine.replication);
-    (!locks.is_empty() && stream.deferred_deletions.is_empty()).then_some(())?;
+    let locks = Some(&engine.locks).filter(|locks| !locks.is_empty())?;
     let mut locked: Vec<(u64, DbId, Vec<u8>)> = Vec::new();
     journal.visit_keys(engine.journal.settled?, |db, key| {
         let hash = engine.shard.key(key).hashed.hash.raw();

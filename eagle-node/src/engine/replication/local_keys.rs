@@ -10,7 +10,7 @@ use eagle_shard::{
     keyspace::change::EventClass,
 };
 
-use crate::engine::ShardEngine;
+use crate::engine::{ShardEngine, request::RequestContext};
 
 /// The locally written keys, ordered by expiry (Unix milliseconds).
 #[derive(Debug, Default)]
@@ -20,6 +20,12 @@ impl ShardEngine {
     /// Whether this server is a replica on which clients may write.
     pub(crate) fn is_writable_replica(&self) -> bool {
         !self.config.replica.primary.is_empty() && !self.config.replica.is_read_only
+    }
+
+    /// Whether a write is that of such a client, which stays on this server.
+    #[inline]
+    pub(crate) fn is_local_write(&self, context: &RequestContext<'_>) -> bool {
+        self.is_writable_replica() && !context.meta.source.is_replayed()
     }
 
     /// Records the keys with an expiry that a client's command has just changed.

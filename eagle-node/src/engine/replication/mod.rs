@@ -11,12 +11,8 @@
 //! - A multi-step command, an `EXEC` or a script propagates its changes as one transaction. The
 //!   thread buffers them until the coordinating core sends [`StreamEvent::TransactionEnd`], before
 //!   the unlock.
-//! - An expiry or eviction outside a command is propagated at once, in no transaction.
-//! - A transaction's removal of a key that it names, or has locked exclusively, is propagated in
-//!   order. Any other removal of a locked key is propagated with the transaction's next command on
-//!   the key, or else after the transaction.
-//! - Under a shared lock, such a removal belongs to no transaction. A reader has no writes that it
-//!   must follow, and may have ended before its parts run.
+//! - A write's removals are part of it. Any other is propagated at once, in no transaction.
+//! - A writable replica propagates only what it gets from its primary.
 //!
 //! While there is no replica, the shard reports no changes for this.
 
@@ -27,7 +23,6 @@ pub mod replica_gate;
 use eagle_shard::{
     call::DbId,
     command::effect::{COPIED_AS_VALUE, EffectBuffer, ExecutedCommand, is_verbatim},
-    keyspace::change::AutoRemoval,
     spec::{CommandRoute, MultiKeyPlan},
 };
 
@@ -115,39 +110,18 @@ pub enum StreamEvent {
     ReplicaShuttingDown(u64),
 }
 
-/// A key or fields that expired or were evicted while a transaction had locked the key.
-#[derive(Debug)]
-struct DeferredDeletion {
-    db: DbId,
-    key: Box<[u8]>,
-    fields: Vec<Box<[u8]>>,
-}
-
-impl DeferredDeletion {
-    fn as_removal(&self) -> AutoRemoval<'_> {
-        AutoRemoval {
-            db: self.db,
-            key: &self.key,
-            fields: self.fields.iter().map(|field| &**field).collect(),
-        }
-    }
-}
-
 /// The replication stream of a core.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationStream {
     /// Whether the core propagates its changes.
     is_on: bool,
     pending: StreamBatch,
-    deferred_deletions: Vec<DeferredDeletion>,
     /// A reusable encoding buffer.
     commands: EffectBuffer,
     /// The effect of the current command, if another thread has encoded it.
     pub(crate) prepared_effect: Option<EffectBuffer>,
     /// The transaction that the current internal writes belong to.
     pub(crate) enclosing_transaction: Option<ClientId>,
-    /// How many of the shard's uncollected removals are already propagated.
-    propagated_removals: usize,
 }
 
 impl ReplicationStream {
@@ -210,113 +184,57 @@ impl ShardEngine {
     /// command that just ran. `executed` is that command and its reply, or `None` if there was no
     /// command. `transaction` is the one that the command belongs to.
     #[cold]
-    pub(crate) fn propagate(
+    pub(super) fn propagate(
         &mut self,
         executed: Option<(&RequestContext<'_>, &[u8])>,
         transaction: Option<ClientId>,
     ) {
-        let has_cut = self.shard.changes().ends_at_snapshot_point();
         if self.replication.is_on {
-            let executed = executed.filter(|_| !has_cut);
-            let transaction = transaction
-                .or(self.replication.enclosing_transaction)
-                .filter(|_| executed.is_some());
-            self.propagate_changes(executed, transaction);
+            let stream = &mut self.replication;
+            let transaction = executed.and(transaction.or(stream.enclosing_transaction));
+            for removal in self.shard.changes().expirations_and_evictions() {
+                stream.commands.add_removal(&removal);
+                stream.push(removal.db, transaction);
+            }
+            if let Some((&RequestContext { meta, args, .. }, reply)) = executed
+                && self.shard.changes().modified().next().is_some()
+                && !(self.cores > 1 && matches!(meta.spec.route, CommandRoute::Broadcast(_)))
+            {
+                let executed = ExecutedCommand { spec: meta.spec, args, db: meta.db, reply };
+                let db = match stream.prepared_effect.take() {
+                    Some(effect) => {
+                        stream.commands = effect;
+                        meta.db
+                    }
+                    None => self.shard.write_effect(&executed, &mut stream.commands),
+                };
+                stream.push(db, transaction);
+            }
         }
-        if has_cut {
+        if self.shard.changes().ends_at_snapshot_point() {
             self.start_stream_at_cut();
         }
     }
 
-    /// Propagates what an admission or background work has removed. Their changes are only
-    /// collected later, perhaps with a command that has locked those keys, belongs to a
-    /// transaction, or follows one that has read them from another shard.
+    /// Propagates a write of the primary that has changed nothing here, if a client of this replica
+    /// may have made that change first. The replica's own replicas still lack it.
     #[inline]
-    pub(super) fn propagate_removals(&mut self) {
-        if self.replication.is_on && self.shard.has_changes() {
-            self.propagate_changes(None, None);
-            self.replication.propagated_removals =
-                self.shard.changes().expirations_and_evictions().count();
-        }
-    }
-
-    /// Asserts, before a command or a lock, that no earlier removal is left to be propagated.
-    #[inline]
-    pub(super) fn assert_removals_are_propagated(&self) {
-        debug_assert!(
-            !self.replication.is_on
-                || self.shard.changes().expirations_and_evictions().count()
-                    == self.replication.propagated_removals,
-            "a removal outside a command is propagated at once"
-        );
-    }
-
-    fn propagate_changes(
+    pub(super) fn propagate_unchanged(
         &mut self,
-        executed: Option<(&RequestContext<'_>, &[u8])>,
+        RequestContext { meta, args, .. }: &RequestContext<'_>,
+        reply: &[u8],
         transaction: Option<ClientId>,
     ) {
-        let mut stream = std::mem::take(&mut self.replication);
-        // A script without locks may have written the keys that its commands remove.
-        let transaction_of_others = transaction.filter(|_| self.locks.is_empty());
-        let propagated = std::mem::take(&mut stream.propagated_removals);
-        let names_key = |key: &[u8]| {
-            executed.is_some_and(|(context, _)| {
-                context.meta.spec.key_indices(context.args).any(|at| &context.args[at] == key)
-            })
-        };
-        let transaction_of = |hash| {
-            transaction.filter(|_| !self.locks.is_locked(hash) || self.locks.is_write_locked(hash))
-        };
-        for deferred in stream
-            .deferred_deletions
-            .extract_if(.., |deferred| names_key(&deferred.key))
-            .collect::<Vec<_>>()
+        if self.replication.is_on
+            && self.shared.primary_link.has_local_writes()
+            && !(self.config.replica.primary.is_empty() || meta.spec.keys.is_empty())
+            && (!meta.is_step_of_write || matches!(meta.spec.route, CommandRoute::Split(_)))
+            && !reply.starts_with(b"-")
+            && is_verbatim(meta.spec, *args)
         {
-            stream.commands.add_removal(&deferred.as_removal());
-            let hash = self.shard.key(&deferred.key).hashed.hash.raw();
-            stream.push(deferred.db, transaction_of(hash));
+            self.replication.commands.add_verbatim(meta.spec, *args);
+            self.replication.push(meta.db, transaction);
         }
-        for removal in self.shard.changes().expirations_and_evictions().skip(propagated) {
-            let hash = self.shard.key(removal.key).hashed.hash.raw();
-            // A later command may move the key without naming it, as `SWAPDB` does.
-            let is_own = names_key(removal.key)
-                || transaction.is_some()
-                    && self.locks.is_write_locked(hash)
-                    && !self.locks.excludes(transaction, true, hash);
-            if !is_own && self.locks.is_locked(hash) {
-                let fields = removal.fields.iter().map(|field| Box::from(*field)).collect();
-                stream.deferred_deletions.push(DeferredDeletion {
-                    db: removal.db,
-                    key: removal.key.into(),
-                    fields,
-                });
-            } else {
-                stream.commands.add_removal(&removal);
-                let owner = if is_own { transaction_of(hash) } else { transaction_of_others };
-                stream.push(removal.db, owner);
-            }
-        }
-        if let Some((context, reply)) = executed
-            && self.shard.changes().modified().next().is_some()
-            && !(self.cores > 1 && matches!(context.meta.spec.route, CommandRoute::Broadcast(_)))
-        {
-            let executed = ExecutedCommand {
-                spec: context.meta.spec,
-                args: context.args,
-                db: context.meta.db,
-                reply,
-            };
-            let db = match stream.prepared_effect.take() {
-                Some(effect) => {
-                    stream.commands = effect;
-                    executed.db
-                }
-                None => self.shard.write_effect(&executed, &mut stream.commands),
-            };
-            stream.push(db, transaction);
-        }
-        self.replication = stream;
     }
 
     /// Handles a snapshot cut. If it is for a full sync, the core propagates its changes from now
@@ -356,6 +274,7 @@ impl ShardEngine {
         let spec = context.meta.spec;
         // SORT and GEORADIUS reply with a list if they store nothing.
         let has_changed = matches!(reply.first(), Some(b':' | b'+'));
+        let is_propagated = is_propagated && !self.is_local_write(context);
         if self.replication.is_on && is_propagated && has_changed && spec.writes() {
             let stream = &mut self.replication;
             stream.commands.add_verbatim(spec, context.args);
@@ -397,24 +316,6 @@ impl ShardEngine {
         }
     }
 
-    /// After an unlock, propagates the deletions that were deferred, if the keys are still missing.
-    pub(crate) fn propagate_deferred_deletions(&mut self) {
-        if self.replication.deferred_deletions.is_empty() {
-            return;
-        }
-        let mut stream = std::mem::take(&mut self.replication);
-        for deferred in std::mem::take(&mut stream.deferred_deletions) {
-            let key = self.shard.key(&deferred.key);
-            if self.locks.is_locked(key.hashed.hash.raw()) {
-                stream.deferred_deletions.push(deferred);
-            } else if !deferred.fields.is_empty() || !self.shard.contains_key(deferred.db, key) {
-                stream.commands.add_removal(&deferred.as_removal());
-                stream.push(deferred.db, None);
-            }
-        }
-        self.replication = stream;
-    }
-
     /// Flushes the stream at the end of a turn.
     pub(crate) fn flush_replication_stream(&mut self, batches: &mut Vec<StreamBatch>) {
         let pending = &mut self.replication.pending;
@@ -445,7 +346,6 @@ impl ShardEngine {
         } else if !self.replication.is_on && replicas.streams_without_cut() {
             self.replication.is_on = true;
             self.update_change_filter();
-            self.propagate_removals();
         }
     }
 

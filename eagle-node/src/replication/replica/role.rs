@@ -325,6 +325,10 @@ impl RoleSwitcher {
         if !self.context.follows_stream_exactly(&config) {
             (self.relay)(BacklogMessage::Invalidate);
         }
+        if self.shared.primary_link.has_local_writes() {
+            // Its own replicas lack them.
+            self.shared.replicas.force_full_sync();
+        }
         if query_relay(&self.relay, BacklogMessage::BecomePrimary).is_some() {
             // Makes each core reload the configuration and check whether it should propagate
             // writes.

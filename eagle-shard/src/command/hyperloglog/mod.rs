@@ -175,8 +175,7 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => sketch::count(&sketch_bytes(string)?).ok_or(CORRUPTED)?,
     };
     let is_raw = shard.string_encoding(found) == StringEncoding::Raw;
-    // `removes_expired` is false while writes are paused. As in Redis, the value also gets the
-    // `raw` encoding.
+    // It may run as a write. As in Redis, the value then also gets the `raw` encoding.
     if (cached.is_none() || !is_raw) && shard.exec_options.removes_expired {
         let (at, estimate) = sketch::encode_cached_count(count);
         // If there is no space to cache the estimate, it is recomputed next time.

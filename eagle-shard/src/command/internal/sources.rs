@@ -281,6 +281,7 @@ fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             if value.is_empty() { KeySource::Missing } else { KeySource::Fetched(value) };
     }
     (call.spec, call.args, call.first_key_hash) = (spec, command, None);
+    shard.protect_sources(call);
     call.with_sources(&sources, |call| run(shard, call))
 }
 

@@ -90,9 +90,9 @@ impl Shard {
         let Some(hash) = self.entries(&HASH, found).ok().filter(|hash| hash.len() == 0) else {
             return Some(found);
         };
-        // This is false for a read while writes are paused.
-        if self.exec_options.removes_expired {
-            self.stats.expired_fields += hash.expired_count() as u64;
+        let expired = hash.expired_count() as u64;
+        if self.removes_or_hides(db, key) {
+            self.stats.expired_fields += expired;
             self.remove(db, key, found);
             self.notify_removal(db, key, KeyEvent::HEXPIRED);
         }
@@ -115,7 +115,7 @@ impl Shard {
             return Ok(Some(found));
         }
         let Some(found) = self.remove_if_all_expired(db, key, found) else { return Ok(None) };
-        // `HTTL` on a replica must not remove a field that its primary may still keep.
+        // A read, such as `HTTL`, leaves them to active expiry.
         if !self.exec_options.removes_expired {
             return Ok(Some(found));
         }

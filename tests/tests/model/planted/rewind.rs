@@ -38,8 +38,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a rewind starts at a journal point within a transaction",
         file: RECORDER,
-        original: "engine.locks.is_empty()
-        && engine.transactions.is_empty()",
+        original: "engine.locks.is_empty() && engine.transactions.is_empty()",
         mutated: "true",
         found_by: UNDISTURBED,
     },

@@ -7,10 +7,6 @@ const BACKGROUND: DetectingTest = DetectingTest {
     target: "--test model",
     name: "replication_stream::a_background_expiry_is_propagated_before_later_commands",
 };
-const EVICTIONS: DetectingTest = DetectingTest {
-    name: "replication_stream::evictions_are_propagated_to_replicas",
-    ..BACKGROUND
-};
 const OFFSET: DetectingTest = DetectingTest {
     name: "replication_stream::the_offset_covers_a_transaction_whose_end_is_still_queued",
     ..BACKGROUND
@@ -20,17 +16,10 @@ const OFFSET: DetectingTest = DetectingTest {
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "an expiry in the background is propagated with the next command",
-        file: "eagle-node/src/engine/admission.rs",
-        original: "self.propagate_removals();",
-        mutated: "",
+        file: "eagle-node/src/engine/removals.rs",
+        original: "self.collect_changes();\n        result",
+        mutated: "result",
         found_by: BACKGROUND,
-    },
-    SourceMutation {
-        name: "an eviction before a command is propagated twice",
-        file: "eagle-node/src/engine/replication/mod.rs",
-        original: "std::mem::take(&mut stream.propagated_removals)",
-        mutated: "stream.propagated_removals = 0; 0",
-        found_by: EVICTIONS,
     },
     SourceMutation {
         name: "the offset omits a transaction whose end is queued",
