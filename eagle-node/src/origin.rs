@@ -38,6 +38,11 @@ pub struct TurnTime {
 }
 
 impl TurnTime {
+    /// The monotonic time in microseconds at which a client's timeout ends. One of 0 never does.
+    pub(crate) fn deadline_us(self, ms: u64) -> u64 {
+        if ms == 0 { u64::MAX } else { self.mono_us.saturating_add(ms.saturating_mul(1000)) }
+    }
+
     /// Microseconds since the Unix epoch.
     #[must_use]
     pub fn unix_us(&self) -> u64 {

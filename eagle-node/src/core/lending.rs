@@ -105,7 +105,7 @@ impl PeerRequest {
             RequestKind::NodeCommand => {
                 spec.group == CommandGroup::Transactions || spec.time_class == TimeClass::Constant
             }
-            RequestKind::BlockOnKeys
+            RequestKind::BlockOnKeys(_)
             | RequestKind::StopWaiting
             | RequestKind::Lock(_)
             | RequestKind::TryLock(_)

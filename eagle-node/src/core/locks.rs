@@ -11,8 +11,9 @@
 //! has, waits for that shard alone, and then try-locks the others. A writer cannot do that, because
 //! the barrier of a demotion could pass it.
 //!
-//! A blocked client that is being served ([`crate::core::blocked::serving`]) already holds locks on
-//! some shards. Its command retains these, and try-locks the other shards.
+//! A woken client (`core::blocked::serving`) is the exception: it keeps the locks of the shards
+//! that woke it, so that no later command takes its item. A deadlock needs another holder of locks
+//! to wait on such a shard. The shard reports that, and the client gives up what is out of order.
 //!
 //! If a *busy* script (one that has exceeded `busy-reply-threshold`) holds a key, that shard
 //! refuses, and the command locks nothing ([`crate::core::transaction::busy_script`]).
@@ -79,6 +80,12 @@ pub(crate) struct LockedKeys {
     /// Whether these keys are locked, or all keys of these shards.
     pub(crate) range: LockRange,
     stage: LockStage,
+    /// The positions of the shards that have woken its client, and whose locks it still holds.
+    woken_by: Vec<usize>,
+    /// One of them has reported that a deadlock is possible.
+    pub(crate) is_contended: bool,
+    /// The rest of `shards`, which a busy script has kept it from locking.
+    unlocked: Vec<(CoreId, OwnedArgs)>,
     /// How often it has waited for one shard alone.
     yields: u8,
     /// A key that the connection watches has changed (`WATCH`).
@@ -108,6 +115,9 @@ impl LockedKeys {
             shards,
             range: LockRange::Keys,
             stage: LockStage::Initial,
+            woken_by: Vec::new(),
+            is_contended: false,
+            unlocked: Vec::new(),
             yields: 0,
             is_watch_dirty: false,
             error_reply: None,
@@ -156,24 +166,29 @@ impl LockedKeys {
 
     /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn restart(&mut self) {
+        self.shards.append(&mut self.unlocked);
+        self.woken_by.clear();
         (self.stage, self.error_reply, self.is_redirect) = (LockStage::Initial, None, false);
         (self.is_refused_as_busy, self.refusal, self.script_refusal) = (false, None, None);
     }
 
     /// Like [`Self::restart`], for all keys of all shards. The names remain for the slot check.
     pub(crate) fn restart_with_all_keys(&mut self, cores: u16) {
+        self.restart();
         let all = Self::all_keys(self.meta.spec, cores).shards;
         for (core, keys) in std::mem::replace(&mut self.shards, all) {
             self.shards[core.index()].1 = keys;
         }
         self.range = LockRange::Shard;
-        self.restart();
     }
 
-    /// Like [`Self::restart`], when some shards have already locked their keys.
-    pub(crate) fn restart_partial(&mut self) {
+    /// Like [`Self::restart`], when these responses may show shards as locked.
+    pub(crate) fn restart_woken(&mut self, responses: &[Vec<u8>]) {
         self.restart();
-        self.stage = LockStage::Partial;
+        self.woken_by.extend((0..responses.len()).filter(|nth| responses[*nth] != WOULD_BLOCK));
+        if !self.woken_by.is_empty() {
+            self.stage = LockStage::Partial;
+        }
     }
 
     /// Switches to ordered, blocking acquisition after a try-lock has failed. Compare
@@ -265,7 +280,8 @@ impl Core {
         }
         match locks.stage {
             LockStage::InOrder(requested) if locks.is_refused_as_busy => {
-                locks.shards.truncate(requested - 1);
+                self.release_unordered_locks(locks, conn);
+                locks.unlocked = locks.shards.split_off(requested - 1);
                 return true;
             }
             LockStage::Initial
@@ -292,10 +308,11 @@ impl Core {
                 return missing.is_empty();
             }
             LockStage::TriedAll if has_conflict => {
-                locks.meta.locks_again = true;
+                locks.woken_by.iter().for_each(|nth| responses[*nth] = WOULD_BLOCK.to_vec());
                 self.release_acquired_locks(locks, &responses, conn);
-                locks.meta.locks_again = false;
-                locks.restart();
+                if locks.woken_by.is_empty() {
+                    locks.restart();
+                }
                 locks.stage = LockStage::AwaitsSlot;
             }
             LockStage::TriedAll | LockStage::AwaitsSlot | LockStage::InOrder(_) => {}
@@ -319,17 +336,39 @@ impl Core {
     /// Requests the next lock of an ordered acquisition. Returns true if there is none.
     fn lock_next_shard(&mut self, index: u32, locks: &mut LockedKeys, conn: ConnId) -> bool {
         let LockStage::InOrder(locked) = locks.stage else { return true };
-        let Some(mut nth) = (0..locks.shards.len()).nth(locked) else { return true };
-        locks.stage = LockStage::InOrder(locked + 1);
+        let is_missing = |nth: &usize| !locks.woken_by.contains(nth);
+        let Some(mut nth) = (locked..locks.shards.len()).find(is_missing) else {
+            locks.woken_by.clear();
+            return true;
+        };
+        locks.stage = LockStage::InOrder(nth + 1);
+        self.release_unordered_locks(locks, conn);
+        let mut holds_locks = nth > 0 || !locks.woken_by.is_empty();
         if let Some(slow) = self.shard_to_await_alone(locks, nth, conn) {
             (0..locked).for_each(|held| self.unlock_shard(locks, held, conn));
             locks.restart();
+            holds_locks = false;
             (nth, locks.stage, locks.yields) = (slow, LockStage::Alone(slow), locks.yields + 1);
         }
         self.expect_responses(index, 1);
         let (to, kind) = (locks.shards[nth].0, RequestKind::Lock(locks.range));
-        self.request_part(to, index, 0, conn, kind, &locks.request(nth));
+        let mut request = locks.request(nth);
+        request.meta.holds_locks = holds_locks;
+        self.request_part(to, index, 0, conn, kind, &request);
         false
+    }
+
+    /// If a deadlock is possible, unlocks the shards above that which a woken client waits for.
+    pub(crate) fn release_unordered_locks(&mut self, locks: &mut LockedKeys, conn: ConnId) {
+        if let LockStage::InOrder(requested) = locks.stage
+            && (locks.is_contended || locks.is_refused_as_busy)
+        {
+            locks.meta.locks_again = true;
+            while let Some(nth) = locks.woken_by.pop_if(|nth| *nth >= requested) {
+                self.unlock_shard(locks, nth, conn);
+            }
+            locks.meta.locks_again = false;
+        }
     }
 
     /// For a reader of all keys: the first of its shards from `next` on that has a sliced write.

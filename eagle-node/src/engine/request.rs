@@ -140,7 +140,7 @@ pub struct RequestMeta {
     pub blocks_again: bool,
     /// It will be offloaded, so it waits in the lock table as a request for locks does.
     pub will_lock: bool,
-    /// For a node command: its transaction has locked keys, for which other clients may wait.
+    /// For a node command or a lock request: its transaction has already locked keys.
     pub holds_locks: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
     pub tracks_reads: bool,
@@ -375,9 +375,9 @@ pub enum RequestKind {
     /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
     /// response is empty.
     RunBlocking,
-    /// Block the client on these keys, and send [`Self::BlockingEnded`] when one is ready. No
-    /// response.
-    BlockOnKeys,
+    /// Block the client on its command's keys of this shard, until this monotonic time in
+    /// microseconds. Send [`Self::BlockingEnded`] when one is ready. No response.
+    BlockOnKeys(u64),
     /// From the keys' core to the client's: the wait of a [`Self::RunBlocking`] or
     /// [`Self::BlockOnKeys`] has ended, because a key is ready or the wait was cancelled. No
     /// response.
@@ -404,6 +404,8 @@ pub enum WakeReason {
     /// `RequestKind::TryLock` follows. If all keys are on this shard, so do the arguments as of the
     /// start of the wait.
     KeysLocked,
+    /// After `KeysLocked`: a command that holds locks waits on this shard, perhaps for these keys.
+    Contended,
     /// The server has become a replica.
     Demoted,
     /// The reply exceeds the output limit.
@@ -466,7 +468,7 @@ impl RequestKind {
                 | Self::LogDenial
                 | Self::CacheScript
                 | Self::Unwatch
-                | Self::BlockOnKeys
+                | Self::BlockOnKeys(_)
                 | Self::BlockingEnded(_)
         )
     }

@@ -8,6 +8,7 @@ use eagle_node::{
     core::{Core, hold, rpc::message::PeerMessage},
     engine::request::RequestKind,
 };
+use eagle_shard::slot::SlotId;
 
 use super::{SimConnection, SimNode};
 
@@ -78,8 +79,10 @@ impl PathCounts {
             match request.kind {
                 RequestKind::Run | RequestKind::RunBlocking => self.commands += 1,
                 RequestKind::Unlock(_) => self.unlocks += 1,
-                RequestKind::BlockOnKeys if request.meta.spec.name == "blmove" => {
-                    self.work.repeated_moves += 1;
+                RequestKind::BlockOnKeys(_) if request.meta.spec.name == "blmove" => {
+                    let args = message.args(request);
+                    let is_within_shard = SlotId::of(&args[1]) == SlotId::of(&args[2]);
+                    self.work.repeated_moves += u64::from(is_within_shard);
                 }
                 _ => {}
             }

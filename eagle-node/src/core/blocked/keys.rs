@@ -28,7 +28,10 @@ use eagle_shard::{
 use smallvec::SmallVec;
 
 use crate::{
-    engine::request::{PeerRequest, RequestKind},
+    engine::{
+        locks::KeyHashes,
+        request::{PeerRequest, RequestId, RequestKind},
+    },
     origin::{ConnId, CoreId},
     shared::holds::waiters::{DelayedShards, WaiterClaim},
 };
@@ -52,8 +55,9 @@ pub(crate) struct BlockedClient {
     pub(crate) deadline_us: u64,
     /// Set if it also waits on other shards, and one of them may serve it without locks.
     pub(crate) claim: Option<Arc<WaiterClaim>>,
-    /// The hashes of its keys on this shard, if there are several.
-    pub(crate) coupled_keys: Vec<u64>,
+    /// The argument indices of its keys on this shard, and their hashes.
+    pub(crate) key_indices: SmallVec<usize, 4>,
+    pub(crate) key_hashes: KeyHashes,
 }
 
 impl BlockedClient {
@@ -61,8 +65,13 @@ impl BlockedClient {
     fn blocked_keys(&self) -> impl Iterator<Item = (DbId, &[u8])> {
         let (meta, args) = (self.request.meta, self.args.as_args());
         let moves = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingMove);
-        let keys = meta.spec.key_indices(args).filter_map(move |index| args.get(index));
+        let keys = self.key_indices.iter().filter_map(move |index| args.get(*index));
         keys.take(if moves { 1 } else { usize::MAX }).map(move |key| (meta.db, key))
+    }
+
+    /// The hashes of its keys on this shard, if there are several.
+    pub(super) fn coupled_keys(&self) -> &[u64] {
+        if self.key_hashes.len() > 1 { &self.key_hashes } else { &[] }
     }
 
     /// The type that its keys must have.
@@ -140,7 +149,7 @@ pub(crate) struct BlockedClients {
     /// Ready keys that are deferred because they are locked.
     ready_but_locked: Vec<DbKey>,
     /// The key for which each client was woken, until its command has run on all its shards.
-    woken_for: AHashMap<(CoreId, ConnId), DbKey>,
+    pub(super) woken_for: BTreeMap<(CoreId, ConnId), (DbKey, RequestId)>,
     /// The shard is one of the [`DelayedShards`].
     pub(crate) is_delayed: bool,
 }
@@ -234,7 +243,7 @@ impl BlockedClients {
     fn assign_id(&mut self, BlockedClient { client_core, request, .. }: &BlockedClient) -> u64 {
         let new_id = self.next_id;
         self.next_id += 1;
-        if request.kind != RequestKind::BlockOnKeys {
+        if request.kind == RequestKind::RunBlocking {
             return new_id;
         }
         let id = self.last_ids.entry((*client_core, request.conn.index)).or_insert(new_id);
@@ -367,18 +376,16 @@ impl BlockedClients {
     /// Keeps a key from waking other clients until this one has run. It may have to unlock the key
     /// meanwhile, to lock its shards in order. Those that were woken then would find the same locks
     /// taken, and so wake all others.
-    pub(crate) fn begin_wakeup(&mut self, client: (CoreId, ConnId), name: &DbKey) {
+    pub(crate) fn begin_wakeup(&mut self, client: (CoreId, ConnId), id: RequestId, name: &DbKey) {
         self.end_wakeup(client);
-        if let Some(key_queue) = self.key_queue(name) {
-            key_queue.has_woken_client = true;
-            self.woken_for.insert(client, name.clone());
-        }
+        self.key_queue(name).into_iter().for_each(|key_queue| key_queue.has_woken_client = true);
+        self.woken_for.insert(client, (name.clone(), id));
     }
 
     /// Ends that, and returns whether the client was woken here.
     pub(crate) fn end_wakeup(&mut self, client: (CoreId, ConnId)) -> bool {
-        let name = if self.woken_for.is_empty() { None } else { self.woken_for.remove(&client) };
-        if let Some(key_queue) = name.as_ref().and_then(|name| self.key_queue(name)) {
+        let name = self.woken_for.remove(&client);
+        if let Some(key_queue) = name.as_ref().and_then(|(name, _)| self.key_queue(name)) {
             key_queue.has_woken_client = false;
         }
         name.is_some()
@@ -433,10 +440,7 @@ mod tests {
     use eagle_resp::Protocol;
 
     use super::*;
-    use crate::{
-        engine::request::{RequestId, RequestMeta},
-        table,
-    };
+    use crate::{engine::request::RequestMeta, table};
 
     fn waiter(index: u32, request: &str) -> BlockedClient {
         let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
@@ -458,10 +462,11 @@ mod tests {
         BlockedClient {
             client_core: CoreId(0),
             request,
+            key_indices: spec.key_indices(args.as_args()).collect(),
             args,
             deadline_us: u64::MAX,
             claim: None,
-            coupled_keys: Vec::new(),
+            key_hashes: KeyHashes::new(),
         }
     }
 

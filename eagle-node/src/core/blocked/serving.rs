@@ -15,8 +15,8 @@
 //! - So is one that pops from several shards, if this shard wins its claim (`WaiterClaim`).
 //! - For other clients with keys on other shards, this core locks the client's local keys and
 //!   notifies the client's core ([`WakeReason::KeysLocked`]), which then resumes the command
-//!   ([`crate::core::transaction::coordinator`]). The same happens if the client's permissions may
-//!   have changed since it blocked, or if it may cache the reply.
+//!   ([`crate::core::transaction::coordinator`]). The same happens if it might fail the checks
+//!   of a new request, or if it may cache the reply.
 //! - Serving terminates: only a change makes a key ready, and a client that has changed something
 //!   is no longer blocked.
 //!
@@ -31,6 +31,7 @@ use eagle_shard::{
     memory::{admission::Admission, write_size::WriteSize},
     spec::{CommandRoute, MultiKeyPlan},
 };
+use smallvec::SmallVec;
 
 use crate::{
     core::{
@@ -44,7 +45,6 @@ use crate::{
     engine::{
         durability::commit_gate::DurablePosition,
         execute::{ExecOutcome, NoReply},
-        locks::KeyHashes,
         request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason},
     },
     origin::{ConnId, CoreId, NO_CLIENT, TurnTime},
@@ -68,39 +68,41 @@ impl Core {
         client_core: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
-        wait_ms: u64,
+        deadline_us: u64,
         claim: Option<Arc<WaiterClaim>>,
     ) -> u64 {
         // Another shard has ended its last wait.
         let last_wait = self.ongoing.blocked_clients.served_waiter_of((client_core, request.conn));
-        let deadline_us = match wait_ms {
-            0 => u64::MAX,
-            ms => context.now.mono_us.saturating_add(ms.saturating_mul(1000)),
-        };
-        let last_ids: Vec<Vec<u8>> = match context.meta.spec.route {
-            CommandRoute::Keys(MultiKeyPlan::Streams) => wait::dollar_key_indices(context.args)
-                .into_iter()
-                .map(|index| {
-                    let key = self.key_at(context.args, index);
-                    wait::last_id(&self.engine.shard, context.meta.db, key, context.now.unix)
-                })
-                .collect(),
-            _ => Vec::new(),
-        };
-        let args = match &last_ids[..] {
-            [] => context.args.into(),
-            last_ids => wait::resolve_dollar_ids(context.args, last_ids.iter().map(Vec::as_slice)),
+        let (spec, args, db) = (context.meta.spec, context.args, context.meta.db);
+        let is_here = |key| self.colocation.shard_of_key(key) == self.id;
+        let mut key_indices: SmallVec<_, 4> = spec.key_indices(args).collect();
+        key_indices.retain(|at| request.kind == RequestKind::RunBlocking || is_here(&args[*at]));
+        let key_hashes = key_indices.iter().map(|at| self.hash_key(&args[*at]).hashed.hash.raw());
+        let key_hashes = key_hashes.collect();
+        let args = if spec.route == CommandRoute::Keys(MultiKeyPlan::Streams) {
+            // A stream of another shard would count as deleted.
+            let own = wait::command_for_keys(args, &key_indices);
+            let own = own.as_args();
+            key_indices = spec.key_indices(own).collect();
+            let (shard, now) = (&self.engine.shard, context.now.unix);
+            let last_id = |at: usize| wait::last_id(shard, db, self.hash_key(&own[at]), now);
+            let last_ids = Vec::from_iter(wait::dollar_key_indices(own).into_iter().map(last_id));
+            wait::resolve_dollar_ids(own, last_ids.iter().map(Vec::as_slice))
+        } else {
+            args.into()
         };
         let request = PeerRequest { first_arg: 0, ..request.clone() };
-        let mut coupled_keys = Vec::new();
-        if context.meta.spec.key_indices(context.args).nth(1).is_some() {
-            coupled_keys.extend(context.key_hashes(self.hash_seed));
-            self.engine.locks.couple(&coupled_keys);
-        }
-        let (is_first, waiter) = (
-            self.ongoing.blocked_clients.is_empty(),
-            BlockedClient { client_core, request, args, deadline_us, claim, coupled_keys },
-        );
+        let is_first = self.ongoing.blocked_clients.is_empty();
+        let waiter = BlockedClient {
+            client_core,
+            request,
+            args,
+            deadline_us,
+            claim,
+            key_indices,
+            key_hashes,
+        };
+        self.engine.locks.couple(waiter.coupled_keys());
         let claims = waiter.uses_claim();
         let waiter_id = self.ongoing.blocked_clients.add(waiter);
         // Removing it afterwards keeps the queues of its keys.
@@ -114,21 +116,6 @@ impl Core {
             self.ongoing.blocked_clients.signal_keys_of(waiter_id);
         }
         waiter_id
-    }
-
-    /// Blocks a client on this shard's keys, for a command that also has keys on other shards.
-    pub(crate) fn block_on_keys(
-        &mut self,
-        from: CoreId,
-        request: &PeerRequest,
-        context: &RequestContext<'_>,
-    ) {
-        let wait_ms =
-            eagle_shard::command::blocking::timeout(context.meta.spec, context.args).unwrap_or(0);
-        let waiter_id = self.block_client(from, request, context, wait_ms, None);
-        // The keys may have been created since the command was tried.
-        self.ongoing.blocked_clients.signal_keys_of(waiter_id);
-        self.serve_ready_keys(context.now);
     }
 
     /// Serves the clients blocked on ready keys, one key at a time. If a client moves an item to
@@ -189,7 +176,7 @@ impl Core {
     /// Whether a client must wait for another key than the ready one.
     fn has_locked_key(&self, waiter: &BlockedClient) -> bool {
         let is_locked = |key: &u64| self.engine.locks.is_locked(*key);
-        waiter.coupled_keys.iter().any(is_locked) && !waiter.is_served()
+        waiter.coupled_keys().iter().any(is_locked) && !waiter.is_served()
     }
 
     /// Whether a client may cache its reply. Invalidations overtake the reply of a blocked client,
@@ -216,8 +203,7 @@ impl Core {
             Some(None) => {}
             // The client's core runs the command, which then fails.
             Some(Some(_)) if waiter.request.kind != RequestKind::RunBlocking => {
-                let context = meta.with_args(args, now);
-                self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
+                self.lock_keys_for_waiter(waiter_id, waiter, name, now);
                 return true;
             }
             Some(Some(line)) => {
@@ -232,7 +218,7 @@ impl Core {
             // The locks keep its item for it while the disk is read.
             None => {
                 eagle_pmem::reached!("blocked_client_awaits_fetch");
-                self.lock_keys_for_waiter(waiter_id, waiter, name, &meta.with_args(args, now));
+                self.lock_keys_for_waiter(waiter_id, waiter, name, now);
                 return true;
             }
         }
@@ -259,15 +245,14 @@ impl Core {
             !self.shared.delayed_shards.has_other(blocked.is_delayed)
                 && claim.decide(Some(self.id)) == Some(self.id)
         };
-        if !self.is_check_outdated(&meta)
+        if !self.needs_recheck(&meta, now)
             && !self.may_cache_reply(waiter)
-            && self.server_state_error(meta.spec).is_none()
             && (waiter.request.kind == RequestKind::RunBlocking
                 || waiter.claim.as_ref().is_some_and(wins))
         {
             self.run_for_waiter(waiter_id, waiter, context)
         } else {
-            self.lock_keys_for_waiter(waiter_id, waiter, name, &context);
+            self.lock_keys_for_waiter(waiter_id, waiter, name, now);
             true
         }
     }
@@ -325,27 +310,20 @@ impl Core {
         waiter_id: u64,
         waiter: &BlockedClient,
         name: &DbKey,
-        context: &RequestContext<'_>,
+        now: TurnTime,
     ) {
         if waiter.claim.as_ref().is_some_and(|claim| claim.decide(None).is_some()) {
             // Another shard has served it.
             self.remove_waiter(waiter_id);
             return;
         }
-        let mut keys: Vec<&[u8]> =
-            redirect::command_keys(context.meta.spec, context.args).into_vec();
-        keys.sort_unstable();
-        keys.dedup();
-        let hashes: KeyHashes =
-            keys.iter().map(|key| self.hash_key(key).hashed.hash.raw()).collect();
-        let writes = context.meta.spec.writes();
+        let PeerRequest { meta, request_id, .. } = waiter.request;
         let client = (waiter.client_core, waiter.request.conn);
         eagle_pmem::reached!("blocked_client_locks_keys");
         // Readers could prolong a shared lock without end, while the next blocked client waits.
-        self.engine.locks.lock(client, true, &hashes);
+        self.engine.locks.lock(client, true, &waiter.key_hashes);
         let size = WriteSize { may_fail: true, ..WriteSize::default() };
-        let outcome =
-            writes.then(|| self.engine.begin(client, size, context.meta.source, context.now));
+        let outcome = meta.spec.writes().then(|| self.engine.begin(client, size, meta.source, now));
         let lock_response =
             outcome.and_then(Admission::refusal).map(refusal_response).unwrap_or_default();
         let mut payload = vec![&lock_response[..]];
@@ -353,7 +331,17 @@ impl Core {
             payload.extend(waiter.args.as_args());
         }
         self.unblock_waiter(waiter_id, WakeReason::KeysLocked, &payload);
-        self.ongoing.blocked_clients.begin_wakeup(client, name);
+        self.ongoing.blocked_clients.begin_wakeup(client, request_id, name);
+        if self.engine.locks.waiting().any(|it| it.meta.holds_locks || it.meta.scope.is_locked()) {
+            self.report_contention();
+        }
+    }
+
+    /// Tells the woken clients that a command which holds locks waits here (`core::locks`).
+    pub(crate) fn report_contention(&mut self) {
+        for ((to, _), (_, id)) in self.ongoing.blocked_clients.woken_for.clone() {
+            self.send_unblocked(to, id, WakeReason::Contended, &[]);
+        }
     }
 
     /// Sends a client its reply, once the data that it exposes is durable.
@@ -399,7 +387,7 @@ impl Core {
         {
             self.update_change_filter();
         }
-        self.engine.locks.uncouple(&waiter.as_ref()?.coupled_keys);
+        self.engine.locks.uncouple(waiter.as_ref()?.coupled_keys());
         // Its keys here may get data unnoticed from now on, so no shard can win any more.
         let winner = waiter.as_ref()?.claim.as_ref().and_then(|claim| claim.decide(None));
         waiter.filter(|_| winner.is_none_or(|id| id == self.id))

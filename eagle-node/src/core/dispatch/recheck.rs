@@ -183,15 +183,23 @@ impl Core {
         is_refused
     }
 
-    /// The error reply for a blocked command that may no longer run. The server's role may have
-    /// changed too.
+    /// Whether [`Self::recheck_command`] might refuse a woken client. If not, its shard may run it.
+    pub(crate) fn needs_recheck(&self, meta: &RequestMeta, now: TurnTime) -> bool {
+        self.is_check_outdated(meta)
+            || self.has_lost_user_lease(now)
+            || self.server_state_error(meta.spec).is_some()
+    }
+
+    /// The error reply for a woken client that has its locks, if a new request would be refused.
     pub(crate) fn recheck_command(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
-        let meta = self.ongoing.fan_outs[index as usize].meta;
-        self.recheck_permissions(index, now).or_else(|| {
-            let line = self.server_state_error(meta.spec).or_else(|| {
-                self.engine.admit_command(meta.spec.flags, meta.source, meta.scope).err()
-            });
-            line.map(encode_error)
-        })
+        let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
+        self.recheck_permissions(index, now).or_else(|| self.recheck_lease(conn, now)).or_else(
+            || {
+                let line = self.server_state_error(meta.spec).or_else(|| {
+                    self.engine.admit_command(meta.spec.flags, meta.source, meta.scope).err()
+                });
+                line.map(encode_error)
+            },
+        )
     }
 }

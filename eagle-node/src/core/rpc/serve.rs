@@ -338,7 +338,12 @@ impl Core {
             RequestKind::ResumeMoved => moves::resume(self, request.conn),
             RequestKind::LogDenial => _ = self.denial_reply(request.conn, &meta, args, now),
             RequestKind::Unwatch => self.serve_unwatch(from, request.conn),
-            RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
+            RequestKind::BlockOnKeys(deadline_us) => {
+                let waiter_id = self.block_client(from, request, &context, deadline_us, None);
+                // The keys may have been created since the command was tried.
+                self.ongoing.blocked_clients.signal_keys_of(waiter_id);
+                self.serve_ready_keys(now);
+            }
             RequestKind::BlockingEnded(reason) => self.on_blocking_ended(id, reason, args, now),
             RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
             RequestKind::Lock(_)
@@ -373,6 +378,9 @@ impl Core {
             return self.respond_busy(from, request, context.args);
         }
         self.engine.wait_for_locks(from, request, context);
+        if request.meta.holds_locks || request.meta.scope.is_locked() {
+            self.report_contention();
+        }
     }
 
     /// Serves what has waited for keys that were just unlocked.
@@ -558,7 +566,7 @@ impl Core {
             && request.kind == RequestKind::RunBlocking
         {
             self.peers.links[from.index()].outbox.response_bytes().truncate(start);
-            self.block_client(from, request, context, wait_ms, None);
+            self.block_client(from, request, context, context.now.deadline_us(wait_ms), None);
             return self.peers.respond_with(from, request_id, request_bytes, &[]);
         }
         order::reads::check(self, from, request_id, context);

@@ -110,7 +110,7 @@ pub(super) fn fetch_request(shard: &Shard, request: &PeerRequest, args: Args<'_>
         | RequestKind::RunLocked
         | RequestKind::TryLockAndRun(_)
         | RequestKind::RunBlocking
-        | RequestKind::BlockOnKeys => {
+        | RequestKind::BlockOnKeys(_) => {
             shard.fetch_for_command(spec, args, db, request.meta.effective_time(now).unix);
             // This follows the plan, so that a key that was lost to damage still fails it.
             if request.meta.is_partial_write {

@@ -143,8 +143,8 @@ pub(super) type ReadFrom<'a> = (KeyRef<'a>, Option<StreamId>);
 pub(super) struct XreadRequest<'a> {
     /// The maximum number of entries per stream. 0 means all.
     count: usize,
-    /// `BLOCK`: the argument index of the timeout, and its value in milliseconds.
-    pub(super) block: Option<(usize, u64)>,
+    /// `BLOCK`: the timeout in milliseconds.
+    pub(super) block: Option<u64>,
     /// The names of group and consumer.
     pub(super) group_and_consumer: Option<(&'a [u8], &'a [u8])>,
     /// `NOACK`: entries are acknowledged on delivery.
@@ -180,7 +180,7 @@ impl<'a> XreadRequest<'a> {
             at += match (args.get(at + 1), args.get(at + 2)) {
                 (Some(ms), _) if is_keyword(option, "BLOCK") => {
                     let ms = number::parse_i64(ms).ok_or(BAD_TIMEOUT)?;
-                    block = Some((at + 1, u64::try_from(ms).map_err(|_| NEGATIVE_TIMEOUT)?));
+                    block = Some(u64::try_from(ms).map_err(|_| NEGATIVE_TIMEOUT)?);
                     2
                 }
                 (Some(text), _) if is_keyword(option, "COUNT") => {
@@ -444,7 +444,7 @@ fn xread(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     match written {
         0 => {
-            shard.block_timeout = request.block.map(|(_, ms)| ms);
+            shard.block_timeout = request.block;
             call.reply.null_array();
         }
         _ => write_count(header, written, &mut call.reply),
@@ -477,7 +477,7 @@ fn xreadgroup(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         .map_err(|error| discard_reply(call, reply_start, error))?;
     match written {
         0 => {
-            shard.block_timeout = request.block.map(|(_, ms)| ms);
+            shard.block_timeout = request.block;
             call.reply.null_array();
         }
         _ => write_count(header, written, &mut call.reply),

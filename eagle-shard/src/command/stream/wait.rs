@@ -48,23 +48,19 @@ pub static LAST_ID: CommandSpec = CommandSpec {
 /// if it does not block or is invalid.
 #[must_use]
 pub fn block_ms(args: Args<'_>) -> Option<u64> {
-    XreadRequest::parse_either(args).ok()?.block.map(|(_, ms)| ms)
+    XreadRequest::parse_either(args).ok()?.block
 }
 
-/// The blocked command, restricted to the keys at these indices and with the remaining timeout.
+/// The blocked command, restricted to the keys at these indices.
 ///
 /// # Panics
-/// If the command does not block.
+/// If the command is malformed.
 #[must_use]
-pub fn command_for_keys(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
+pub fn command_for_keys(args: Args<'_>, indices: &[usize]) -> OwnedArgs {
     let request = XreadRequest::parse_either(args).expect("the command was parsed before");
-    let (time, left) = (request.block.expect("the command has BLOCK").0, left_ms.to_string());
-    let options = args.first(request.keys.start);
-    let options =
-        options.iter().enumerate().map(|(at, arg)| if at == time { left.as_bytes() } else { arg });
     let keys = indices.iter().map(|index| &args[*index]);
     let ids = indices.iter().map(|index| &args[index + request.keys.len()]);
-    options.chain(keys).chain(ids).collect()
+    args.first(request.keys.start).iter().chain(keys).chain(ids).collect()
 }
 
 /// Whether a command also waits for other consumers' unacknowledged entries (`CLAIM`).

@@ -122,10 +122,9 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "keys are locked in any order",
         file: "eagle-node/src/core/locks.rs",
-        original: "(0..locks.shards.len()).nth(locked)",
-        mutated: "(0..locks.shards.len()).rev().nth(locked)
-                   .filter(|_| self.id.0 == 1)
-                   .or((0..locks.shards.len()).nth(locked).filter(|_| self.id.0 != 1))",
+        original: "self.expect_responses(index, 1);",
+        mutated: "if self.id.0 == 1 { nth = locks.shards.len() - 1 - nth; }
+                  self.expect_responses(index, 1);",
         found_by: ATOMICITY,
     },
     SourceMutation {

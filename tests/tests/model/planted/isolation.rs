@@ -11,8 +11,8 @@ const YIELDING: DetectingTest = DetectingTest {
 pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "isolation: a woken client ignores the locks of its other keys",
-        file: "eagle-node/src/core/blocked/serving.rs",
-        original: "context.meta.spec.key_indices(context.args).nth(1).is_some()",
+        file: "eagle-node/src/core/blocked/keys.rs",
+        original: "self.key_hashes.len() > 1",
         mutated: "false",
         found_by: YIELDING,
     },

@@ -10,8 +10,8 @@
 //! other client can take the new items. The wait is cancelled on the other shards, which respond
 //! immediately. A shard may also have popped for the client (`WaiterClaim`), which ends it.
 //!
-//! Before a command is retried, it is checked again: its user may have lost the permission, and
-//! memory may be short. A client of Redis 7.2 gets the same errors.
+//! **A woken client runs its own command by its original plan, after the checks of a new request.**
+//! These follow its last wait for a lock. A client of Redis 7.2 gets the same errors.
 //!
 //! `index` identifies the command's *fan-out*, its entry in the table of commands that await other
 //! cores. A *multi-step* command locks its keys on several shards, and then sends requests to them.
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
     command::{list::lmove::moves_one_item, stream::wait},
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
+    spec::{CommandFlags, CommandGroup, CommandRoute, MultiKeyPlan},
 };
 
 use super::{TransactionStage, TransactionState, multi_step::MultiStepCommand};
@@ -42,13 +42,7 @@ use crate::{
         request::{PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, WakeReason},
     },
     origin::{CoreId, TurnTime},
-    table,
 };
-
-/// Whether a command's arguments are keys to pop from, and then a timeout (`BRPOP`).
-fn pops_one_item(spec: &CommandSpec) -> bool {
-    spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingPop) && spec.keys[0].first == 1
-}
 
 /// Runs a pop whose key exists on this core's shard, so that its pipeline need not stop. Returns
 /// false, without a reply, if it may have to wait for anything.
@@ -159,81 +153,30 @@ impl Core {
         let (plan, deadline_us) =
             (multi_step.plan, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
         self.sessions.set_blocked(conn, true);
-        let remaining_ms = match deadline_us {
-            u64::MAX => 0,
-            _ => deadline_us.saturating_sub(context.now.mono_us).div_ceil(1000).max(1),
-        };
         // A command that moves an item only waits for the source.
         let is_move = plan == Some(MultiKeyPlan::BlockingMove);
         let source = is_move.then(|| self.colocation.shard_of_key(&context.args[1]));
         let (shards, fan_out) = (&state.locks.shards, &mut self.ongoing.fan_outs[index as usize]);
         fan_out.pending_responses = if is_move { 1 } else { shards.len() as u32 };
         fan_out.responses = vec![WOULD_BLOCK.to_vec(); shards.len()];
-        let claim = (is_held && pops_one_item(context.meta.spec)).then(Arc::default);
+        let claim = (is_held && plan == Some(MultiKeyPlan::BlockingPop)).then(Arc::default);
         multi_step.claim.clone_from(&claim);
-        let (mut args, seconds) = (OwnedArgs::from(context.args), format!("{remaining_ms}e-3"));
-        for (part, (core, keys)) in (0..).zip(shards) {
+        let meta = RequestMeta { first_key: None, blocks_again, ..context.meta };
+        let (context, kind) =
+            (RequestContext { meta, ..context }, RequestKind::BlockOnKeys(deadline_us));
+        for (part, (core, _)) in (0..).zip(shards) {
             if source.is_some_and(|source| source != *core) {
                 continue;
             }
-            let timeout = (remaining_ms, seconds.as_bytes());
-            let spec = self.wait_command(&context, (*core, keys.as_args()), timeout, &mut args);
-            let meta = RequestMeta { spec, first_key: None, blocks_again, ..context.meta };
-            let context = RequestContext { meta, args: args.as_args(), ..context };
-            let (request_id, kind) =
-                (RequestId::FanOut { fan_out: index, part }, RequestKind::BlockOnKeys);
+            let request_id = RequestId::FanOut { fan_out: index, part };
             if is_held {
                 let request = PeerRequest::new(request_id, conn, kind, &context);
                 let core = hold::use_core(self, *core);
-                core.block_client(from, &request, &context, remaining_ms, claim.clone());
+                core.block_client(from, &request, &context, deadline_us, claim.clone());
             } else {
                 self.send_request(*core, request_id, conn, kind, &context);
             }
         }
-    }
-
-    /// Writes the command with which a client waits for the `keys` of one core. It must name all of
-    /// them: that core locks the named keys when it wakes the client.
-    fn wait_command(
-        &self,
-        context: &RequestContext<'_>,
-        (core, keys): (CoreId, Args<'_>),
-        (remaining_ms, seconds): (u64, &[u8]),
-        out: &mut OwnedArgs,
-    ) -> &'static CommandSpec {
-        let (spec, args) = (context.meta.spec, context.args);
-        out.clear();
-        let keys = match spec.route {
-            CommandRoute::Keys(MultiKeyPlan::Streams) => {
-                let is_here = |index: &usize| self.colocation.shard_of_key(&args[*index]) == core;
-                let indices: Vec<usize> = spec.key_indices(args).filter(is_here).collect();
-                *out = wait::command_for_keys(args, &indices, remaining_ms);
-                return spec;
-            }
-            // `BLMOVEM` may need several items. The source replaces a destination on another shard.
-            CommandRoute::Keys(MultiKeyPlan::BlockingMove)
-                if keys.len() > 1 || !moves_one_item(spec) =>
-            {
-                let mut own: Vec<&[u8]> = args.iter().collect();
-                if keys.len() == 1 {
-                    own[2] = own[1];
-                }
-                // The timeout is the last required argument.
-                own[usize::from(spec.arity.unsigned_abs()) - 1] = seconds;
-                out.extend(own);
-                return spec;
-            }
-            CommandRoute::Keys(MultiKeyPlan::BlockingMove) => args.first(2).from(1),
-            _ => keys,
-        };
-        // Otherwise a stand-in that waits for keys of the same type.
-        let spec = match spec.group {
-            _ if pops_one_item(spec) => spec,
-            CommandGroup::SortedSet => table::spec_by_name("bzpopmin"),
-            _ => table::spec_by_name("blpop"),
-        };
-        out.extend([spec.name.as_bytes()].into_iter().chain(keys).chain([seconds]));
-        spec
     }
 
     /// Handles a shard's report that one of this core's clients was unblocked.
@@ -247,6 +190,9 @@ impl Core {
         let RequestId::FanOut { fan_out: index, part } = id else {
             unreachable!("clients wait by fan-outs");
         };
+        if reason == WakeReason::Contended {
+            return self.on_contention(index);
+        }
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let conn = fan_out.conn;
         fan_out.failure = match reason {
@@ -273,6 +219,18 @@ impl Core {
                 self.finish_blocking_command(&mut fan_out, reply, now);
             }
             _ => self.on_shard_wakeup(index, part as usize, reason, args, now),
+        }
+    }
+
+    /// Makes a woken client lock in order. It may have ended since.
+    fn on_contention(&mut self, index: u32) {
+        if let Some(FanOut { kind: FanOutKind::Coordinated(_), conn, .. }) =
+            self.ongoing.fan_outs.get(index as usize)
+        {
+            let (conn, mut state) = (*conn, self.ongoing.fan_outs.take_transaction(index));
+            state.locks.is_contended = true;
+            self.release_unordered_locks(&mut state.locks, conn);
+            self.ongoing.fan_outs.store_transaction(index, state);
         }
     }
 
@@ -350,11 +308,10 @@ impl Core {
                 >= self.ongoing.fan_outs.client_deadline_us(index, state.work.multi_step())
             || self.engine.draining
             || !self.sessions.is_open(conn);
-        let rejection = if has_ended { None } else { self.recheck_command(index, now) };
-        if has_ended || rejection.is_some() {
+        if has_ended {
             self.release_acquired_locks(&state.locks, &lock_responses, conn);
             let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
-            let reply = popped.or(rejection).or(fan_out.reply_override.take());
+            let reply = popped.or(fan_out.reply_override.take());
             return self.finish_blocking_command(&mut fan_out, reply, now);
         }
         if self.ongoing.pause.covers(meta.spec) {
@@ -363,11 +320,7 @@ impl Core {
             return self.ongoing.parked.add_command(WakeOn::EndOfTurn, index);
         }
         state.stage = TransactionStage::Locking;
-        if lock_responses.iter().any(|response| response != WOULD_BLOCK) {
-            state.locks.restart_partial();
-        } else {
-            state.locks.restart();
-        }
+        state.locks.restart_woken(&lock_responses);
         self.sessions.set_blocked(conn, false);
         self.ongoing.fan_outs[index as usize].responses = lock_responses;
         self.ongoing.fan_outs.store_transaction(index, state);
@@ -377,13 +330,8 @@ impl Core {
     /// Handles a retry that runs into a script past `busy-reply-threshold`. The client is not
     /// refused for that, but retried at the next tick.
     pub(super) fn stay_blocked(&mut self, index: u32, mut state: Box<TransactionState>) {
-        let fan_out = &self.ongoing.fan_outs[index as usize];
-        let (conn, spec, command_args) = (fan_out.conn, fan_out.meta.spec, fan_out.args.as_args());
-        let keys = spec.key_indices(command_args).map(|index| &command_args[index]);
-        let shards = self.group_by_shard(keys);
+        let conn = self.ongoing.fan_outs[index as usize].conn;
         self.release_locks(&state.locks, conn);
-        // The refusal has truncated this list. The slot check and the write estimates must remain.
-        state.locks.shards = shards;
         state.locks.restart();
         for (core, _) in &state.locks.shards {
             self.send_notice(*core, conn, RequestKind::EndWakeup, &[]);

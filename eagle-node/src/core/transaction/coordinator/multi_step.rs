@@ -171,7 +171,9 @@ impl Core {
             let keys: OwnedArgs = keys().collect();
             self.check_slot_when_locked(&mut locks, keys.as_args(), slot_check);
         }
-        let deadline_us = blocking_deadline_us(context);
+        let may_block = spec.flags.contains(CommandFlags::BLOCKING);
+        let ms = may_block.then(|| data::blocking::timeout(spec, context.args).ok()).flatten();
+        let deadline_us = context.now.deadline_us(ms.unwrap_or(0));
         (MultiStepCommand { plan: Some(plan), deadline_us, ..MultiStepCommand::default() }, locks)
     }
 
@@ -234,16 +236,19 @@ impl Core {
             return self.stay_blocked(index, state);
         }
         if state.locks.error_reply.is_none() {
+            if failure.is_none() && blocking::end_if_cancelled(self, index, &mut state, now) {
+                return;
+            }
             let needs_lease = meta.spec.writes() && !state.is_nested;
-            state.locks.error_reply = (self.recheck_permissions(index, now))
-                .or_else(|| needs_lease.then(|| self.recheck_lease(conn, now))?);
+            state.locks.error_reply = match state.work.multi_step().was_blocked {
+                true => self.recheck_command(index, now),
+                false => (self.recheck_permissions(index, now))
+                    .or_else(|| needs_lease.then(|| self.recheck_lease(conn, now))?),
+            };
         }
         if state.locks.error_reply.is_some() || failure.is_some() {
             let reply = state.locks.error_reply.take().unwrap_or_default();
             return self.commit_multi_step(index, state, reply, now);
-        }
-        if blocking::end_if_cancelled(self, index, &mut state, now) {
-            return;
         }
         let multi_step = state.work.multi_step();
         state.flush = self.begin_flush(conn, &meta, state.is_nested);
@@ -336,6 +341,7 @@ impl Core {
                 let context = meta.with_args(args.as_args(), now);
                 self.block_on_shards(&mut state, index, context, false);
                 self.release_locks(&state.locks, conn);
+                state.locks.is_contended = false;
                 self.ongoing.fan_outs[index as usize].args = args;
                 self.ongoing.fan_outs.store_transaction(index, state);
             }
@@ -425,17 +431,6 @@ impl Core {
             self.log_costly_fan_out(&fan_out, multi_step.reply.len(), now);
             self.end_fan_out(&fan_out, multi_step.reply);
         }
-    }
-}
-
-/// The deadline of a blocking command that starts now, in monotonic microseconds.
-fn blocking_deadline_us(context: &RequestContext<'_>) -> u64 {
-    if !context.meta.spec.flags.contains(CommandFlags::BLOCKING) {
-        return u64::MAX;
-    }
-    match data::blocking::timeout(context.meta.spec, context.args) {
-        Ok(ms @ 1..) => context.now.mono_us.saturating_add(ms.saturating_mul(1000)),
-        _ => u64::MAX,
     }
 }
 

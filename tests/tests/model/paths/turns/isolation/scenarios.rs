@@ -89,23 +89,67 @@ fn a_pop_behind_a_script_prefers_its_first_key() {
     });
 }
 
+/// Sources and targets on two shards, in both orders.
+const KEY_PAIRS: [(&str, &str); 2] = [("{a}1", "{b}1"), ("{b}2", "{a}2")];
+
 #[test]
-fn a_move_that_loses_its_item_keeps_its_place() {
-    // It loses the item only if it has to lock its destination's shard first.
+fn no_later_command_takes_the_item_of_a_client_that_waits_for_a_lock() {
+    // A script has locked its other key. The rivals are a command and a transaction.
     on_each_node(|node| {
-        for (source, target) in [("{a}1", "{b}1"), ("{b}2", "{a}2")] {
+        for (source, target) in KEY_PAIRS {
+            for (wait, reply) in [
+                (format!("BLMOVE {source} {target} LEFT LEFT 0"), "a".to_owned()),
+                (format!("BLMPOP 0 2 {target}0 {source} LEFT"), format!("[{source} [a]]")),
+            ] {
+                let worker = start(node, &wait);
+                let script = start(node, &format!("EVAL 'LLEN',KEYS[1] 2 {target} {target}0"));
+                start(node, &format!("RPUSH {source} a"));
+                let rival = start(node, &format!("LPOP {source}"));
+                let other = start(node, &format!("MULTI;LPOP {source};EXEC"));
+                replies(node, script, 1);
+                assert_eq!(replies(node, rival, 1), "Null");
+                assert_eq!(replies(node, other, 3), "OK QUEUED [Null]");
+                assert_eq!(replies(node, worker, 1), reply);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_woken_client_yields_to_a_transaction_that_has_locked_its_other_key() {
+    // Each would wait for the other. If the client loses its item, it is still first in the queue.
+    on_each_node(|node| {
+        for (source, target) in KEY_PAIRS {
             let first = start(node, &format!("BLMOVE {source} {target} LEFT LEFT 0"));
             let second = start(node, &format!("BLPOP {source} 0"));
             let script = start(node, &format!("EVAL 'LLEN',KEYS[1] 1 {target}"));
+            let rival = start(node, &format!("MULTI;EXISTS {target};LPOP {source};EXEC"));
             start(node, &format!("RPUSH {source} a"));
-            let rival = start(node, &format!("LPOP {source}"));
             replies(node, script, 1);
-            let is_lost = replies(node, rival, 1) == "a";
+            let is_lost = replies(node, rival, 4).ends_with("a]");
             start(node, &format!("RPUSH {source} b c"));
             assert_eq!(replies(node, first, 1), if is_lost { "b" } else { "a" });
             replies(node, second, 1);
         }
     });
+}
+
+#[test]
+fn a_woken_client_is_checked_after_its_last_wait() {
+    // The server stops taking writes while the client waits for its destination.
+    let mut node = PathNode::new(NodeState::Minimal, SHARDS, ExecutionPath::Locks);
+    let node = &mut node;
+    node.sim.has_slow_scripts = true;
+    for (source, target) in KEY_PAIRS {
+        let worker = start(node, &format!("BLMOVE {source} {target} LEFT LEFT 0"));
+        let script = start(node, &format!("EVAL_RO 'LLEN',KEYS[1] 1 {target}"));
+        start(node, &format!("RPUSH {source} a"));
+        start(node, "CONFIG SET min-replicas-to-write 1");
+        assert_eq!(replies(node, script, 0), "", "it is still running");
+        assert!(replies(node, worker, 1).starts_with("-NOREPLICAS"));
+        node.command("CONFIG SET min-replicas-to-write 0");
+        assert_eq!(show(&node.command(&format!("LPOP {source}"))), "a");
+    }
 }
 
 #[test]
