@@ -54,8 +54,8 @@
 //!  │ 4    │ 1    │ 1     │ 1   │ 1       │ 2         │ 6      │ 4 + 4     │ 2  │ 5  │ 7       │     │       │ 0..7  │
 //!  └──────┴──────┴───────┴─────┴─────────┴───────────┴┄┄┄┄┄┄┄┄┴┄┄┄┄┄┄┄┄┄┄┄┴┄┄┄┄┴┄┄┄┄┴┄┄┄┄┄┄┄┄┄┴─────┴───────┴───────┘
 //!                                                      └── each only if its flag is set ────────┘
-//!  flags:  7   6   5         4    3    2      1        0
-//!        │ 0 │ 0 │ version │ id │ db │ long │ expiry │ more follows │
+//!  flags:  7              6   5         4    3    2      1        0
+//!        │ starts batch │ 0 │ version │ id │ db │ long │ expiry │ more follows │
 //! ```
 //!
 //! The CRC covers all bytes after it, including the padding. It is seeded (see
@@ -108,9 +108,12 @@ pub mod meta {
     pub const FILLER: u8 = 3;
     /// Replaces a record of an incomplete transaction.
     pub const DISCARDED: u8 = 4;
-    /// Replaces the commit record of an incomplete transaction that other clients may have seen.
+    /// Replaces the first record that recovery has dropped because another shard lacks something.
     /// The extent ends before it.
     pub const TRUNCATED: u8 = 5;
+    /// Ends a batch, and lists the batches of other shards that it follows
+    /// ([`crate::WrittenBatches`]).
+    pub const BATCH: u8 = 6;
 }
 
 /// The highest sequence and version. A record has 7 bytes for a version, and no pool gets this far.
@@ -205,7 +208,9 @@ pub mod record_header {
     /// The checksum is deferred until the scrub (the background checksum verification) first reads
     /// the record. Used only in a log that is purely in memory, so it never appears on disk.
     pub const DEFERRED_CRC: u8 = 1 << 6;
-    /// All flags that may appear on disk.
+    /// The first record of a batch, which is valid only with its mark ([`super::meta::BATCH`]).
+    pub const STARTS_BATCH: u8 = 1 << 7;
+    /// All other flags that may appear on disk.
     pub const FLAGS_ALL: u8 = MORE_IN_GROUP | EXPIRY | LONG_LENGTHS | DB | ID | VERSION;
 
     /// The offset of each optional field, given the flags. Valid only if the field's flag is set.

@@ -23,6 +23,7 @@
 //! nor moved. A sealed extent is freed by the call that marks its last record dead.
 
 mod append;
+mod batch_order;
 mod check;
 mod cold;
 mod commit;
@@ -46,6 +47,7 @@ mod transaction;
 mod verify;
 
 pub use append::RecordEdit;
+pub use batch_order::{BATCH_FORMAT_VERSION, WrittenBatches};
 pub use check::LogCheckError;
 pub use cold::{ColdStats, DiskOp, FetchOutcome, ReadFailure, RecordPins};
 pub use commit::{DeferredCommit, LogCommit};
@@ -399,6 +401,10 @@ pub struct Log {
     superblock_state: Option<Box<SuperblockState>>,
     /// Transactions that are not known to be durable on all shards, so a crash may roll them back.
     unstable_transactions: UnstableTransactions,
+    /// The order of its batches among those of other shards, if it records that.
+    batch_order: Option<Box<batch_order::BatchOrder>>,
+    /// The bytes that each appended extent then keeps for its last batch mark.
+    batch_mark_room: u64,
     /// The size that the backing store is known to have allocated.
     backing_bytes_allocated: u64,
     /// How the backing store is mapped, if it is persistent memory.
@@ -473,6 +479,8 @@ impl Log {
             sampler: ExtentSampler::default(),
             superblock_state: None,
             unstable_transactions: UnstableTransactions::default(),
+            batch_order: None,
+            batch_mark_room: 0,
             backing_bytes_allocated: 0,
             dax_sharing: SharedMapMode::Sync,
             pmem_writes: PmemWrites::default(),
@@ -493,7 +501,7 @@ impl Log {
 
     /// The largest record, by [`crate::RecordParts::bytes`], that shares an extent with others.
     pub const fn single_extent_record_bytes_max(&self) -> usize {
-        self.extents.payload_bytes() as usize
+        (self.extents.payload_bytes() - self.batch_mark_room) as usize
     }
 
     /// The current space usage.

@@ -179,7 +179,8 @@ impl<'a> Record<'a> {
             return Err(RecordError::RecordKind(bytes[header::KIND]));
         }
         let flags = bytes[header::FLAGS];
-        if flags & !(header::FLAGS_ALL | header::DEFERRED_CRC) != 0 {
+        // Only a log that is recovered has batches, and it defers no checksum.
+        if flags & header::STARTS_BATCH != 0 && flags & header::DEFERRED_CRC != 0 {
             return Err(RecordError::Flags(flags));
         }
         let key_at = header::key_at(flags);
@@ -315,6 +316,11 @@ impl<'a> Record<'a> {
     #[inline]
     pub fn has_more_in_group(&self) -> bool {
         self.flags() & header::MORE_IN_GROUP != 0
+    }
+
+    /// Whether it is the first record of a batch.
+    pub(crate) fn starts_batch(&self) -> bool {
+        self.flags() & header::STARTS_BATCH != 0
     }
 
     /// The number of the database.

@@ -35,7 +35,8 @@ pub(crate) const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEPOL");
 /// It also rejects patches above level 3, those that insert into a string, and sketches other than
 /// Bloom filters. Version 10: arrays, vector sets and time series, which version 9 rejects.
 /// Version 11: collection IDs of more than 40 bits, and lists with integers in binary form.
-pub const FORMAT_VERSION: u32 = 11;
+/// Version 12: batch marks, which order the writes of several shards.
+pub const FORMAT_VERSION: u32 = 12;
 /// The version of pools that need no higher one. An older pool is upgraded to it at its first
 /// startup.
 pub const FORMAT_VERSION_BASE: u32 = 6;

@@ -161,7 +161,7 @@ pub(crate) struct LogSyncState {
     /// Extents that recovery found without a *seal* (end record). They are sealed once the dropped
     /// data is durably gone.
     pub(crate) extents_to_seal: Vec<ExtentId>,
-    /// The one among them that ends before the Commit record of an incomplete transaction.
+    /// The one among them that ends early because another shard lacks something.
     pub(crate) extent_to_truncate: Option<ExtentId>,
     /// Extents that recovery found without a header. They get an invalid one at the same time.
     pub(crate) headers_to_invalidate: Vec<ExtentId>,

@@ -91,6 +91,21 @@ pub enum TransactionStep {
     Prepare(ShardSet),
     /// From here on other clients may have seen it.
     Commit,
+    /// A batch of records begins, which depends on these batches of other shards. In the ID of a
+    /// batch, the coordinator is its shard. Recovery derives this step and the next two from the
+    /// batch marks ([`crate::WrittenBatches`]).
+    BatchStart(Box<[TransactionId]>),
+    /// That batch ends.
+    BatchEnd,
+    /// Durable records are damaged here, so the ends of batches may be missing.
+    Damage,
+}
+
+impl TransactionStep {
+    /// Whether a piece of a transaction ends here.
+    pub const fn ends_piece(&self) -> bool {
+        matches!(self, Self::PieceEnd | Self::Prepare(_))
+    }
 }
 
 /// A record that marks a step of a transaction.
@@ -123,6 +138,7 @@ impl TransactionMark {
                 (RecordKind::Prepare, TAG_LAST_PIECE, value)
             }
             TransactionStep::Commit => (RecordKind::Commit, 0, value),
+            step => unreachable!("{step:?} has no transaction record"),
         }
     }
 

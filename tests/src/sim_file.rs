@@ -144,6 +144,12 @@ impl SimFile {
         &self.durable[to_offset(range.start)..to_offset(range.end)]
     }
 
+    /// All that is synced.
+    #[must_use]
+    pub fn durable_contents(&self) -> Vec<u8> {
+        self.durable.clone()
+    }
+
     /// Flips a bit in the durable contents.
     ///
     /// # Panics

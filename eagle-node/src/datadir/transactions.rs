@@ -14,7 +14,7 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
-use crate::{os::address_space::SHARD_BYTES_MAX, shared::loading::is_applied};
+use crate::{os::address_space::SHARD_BYTES_MAX, shared::loading::RecoveryDecision};
 
 /// The settings for a pool that is only read. It reserves little more address space than its size.
 pub(crate) fn read_only_config(pool: &PoolFile) -> ShardConfig {
@@ -68,7 +68,7 @@ impl UnresolvedTransactions {
 
     /// Whether this transaction is among them, and has committed.
     pub(super) fn has_committed(&self, id: TransactionId) -> bool {
-        is_applied(id, self.stable_epoch, &self.markers)
+        RecoveryDecision::new(self.stable_epoch, &self.markers).has_applied(id)
     }
 
     /// Resolves the transactions of the shard with this number, which was just opened.

@@ -3,15 +3,26 @@
 //! durable on all shards, so that no crash can roll them back. The log can then reuse their space.
 //! Replies do not wait for epochs, which involve all cores (`engine::durability::sync_round`).
 //!
-//! Core 0 starts an epoch every second while any transaction is unstable, and immediately if
-//! something waits for one. With `sync no`, it only starts one if something waits.
+//! With several shards, each batch of writes is unstable at first too
+//! (`engine::durability::batch_order`).
+//!
+//! Core 0 starts an epoch about every second while anything is unstable, and immediately if
+//! something waits for one. With `sync no`, it only starts one if something waits, or if a recovery
+//! would have to decide on very many batches.
 
 use eagle_pmem::LogPosition;
 
-use crate::{config::SyncMode, engine::ShardEngine, origin::TurnTime};
+use crate::{
+    config::SyncMode,
+    engine::ShardEngine,
+    origin::{CoreId, TurnTime},
+};
 
-/// The interval between epochs if nothing waits, in microseconds.
-const EPOCH_EVERY_US: u64 = 1_000_000;
+/// The interval between epochs if nothing waits, in microseconds. It is a little below that of the
+/// periodic syncs, so that the syncs of an epoch take their place.
+const EPOCH_EVERY_US: u64 = 800_000;
+/// With `sync no`, a shard requests an epoch after this many batches.
+const EPOCH_BATCHES_MAX: u32 = 1 << 16;
 /// The interval between steps of the pools' set version. Each step costs every pool a sync.
 const SET_VERSION_EVERY_US: u64 = 600_000_000;
 
@@ -32,7 +43,8 @@ enum EpochStage {
 /// A core's epoch state.
 #[derive(Debug, Default)]
 pub(crate) struct EpochState {
-    number: u64,
+    /// The last epoch that it has seen.
+    pub(super) number: u64,
     stage: EpochStage,
     /// When core 0 started the last epoch, in monotonic microseconds.
     start_us: u64,
@@ -47,18 +59,37 @@ impl ShardEngine {
             return;
         }
         self.request_epoch();
-        if self.id.0 == 0 {
+        // At a shutdown, core 0 may be the first to exit.
+        if self.id.0 == 0 || self.draining {
             self.begin_epoch(now);
         }
-        let (id, number) = (self.id, self.shared.epochs.current());
-        let epoch = &mut self.epoch;
-        if number > epoch.number {
-            self.rounds.is_due = true;
-            let oldest =
-                self.transactions.oldest_epoch().map_or(number, |oldest| oldest.min(number));
-            self.shared.epochs.mark_seen(id, number, oldest);
-            (epoch.number, epoch.stage) = (number, EpochStage::Seen);
+        let number = self.shared.epochs.current();
+        if number > self.epoch.number {
+            self.enter_epoch(number);
         }
+        if self.epoch.stage != EpochStage::Finished {
+            self.continue_epoch();
+        }
+    }
+
+    /// Gives new transactions and batches this epoch.
+    fn enter_epoch(&mut self, number: u64) {
+        (self.epoch.number, self.epoch.stage) = (number, EpochStage::Seen);
+        self.rounds.is_due = true;
+        // This ends the open batch, so the epoch's syncs cover all that it depends on.
+        self.shard.set_batch_epoch(number);
+        self.start_batch_order();
+        let oldest = self.transactions.oldest_epoch().map_or(number, |oldest| oldest.min(number));
+        self.shared.epochs.mark_seen(self.id, number, oldest);
+        if self.shared.epochs.is_urgent() && self.shared.epochs.is_seen(number) {
+            self.wake_other_cores();
+        }
+    }
+
+    fn continue_epoch(&mut self) {
+        let (id, number, epoch) = (self.id, self.epoch.number, &mut self.epoch);
+        // Whether this core is the last to take a step.
+        let mut is_last = false;
         if epoch.stage == EpochStage::Seen && self.shared.epochs.is_seen(number) {
             let position = self.shard.log_position();
             epoch.stage = EpochStage::Syncing(position);
@@ -71,6 +102,7 @@ impl ShardEngine {
         {
             self.shared.epochs.mark_synced(id, number);
             epoch.stage = EpochStage::Synced;
+            is_last = self.shared.epochs.stable_below_epoch(number).is_some();
         }
         if epoch.stage == EpochStage::Synced
             && let Some(stable_below_epoch) = self.shared.epochs.stable_below_epoch(number)
@@ -79,8 +111,20 @@ impl ShardEngine {
             if self.shard.has_unstable_transactions() {
                 self.shard.set_all_shards_durable_epoch(stable_below_epoch);
             }
+            self.shard.withdraw_earlier_batches();
             self.shared.epochs.mark_ended(id, number);
+            is_last |= self.shared.epochs.is_finished(number);
         }
+        if is_last && self.shared.epochs.is_urgent() {
+            self.wake_other_cores();
+        }
+    }
+
+    /// Lets idle cores take the next step of an urgent epoch before their ticks. At a shutdown
+    /// they may have exited.
+    fn wake_other_cores(&mut self) {
+        let others = (0..self.cores).map(CoreId).filter(|id| *id != self.id && !self.draining);
+        self.rounds.messages.extend(others.map(|id| (id, None)));
     }
 
     /// Periodically raises [`eagle_pmem::Superblock::set_version`], so that a start detects pools
@@ -109,8 +153,13 @@ impl ShardEngine {
             return;
         }
         if self.draining || self.shard.space_needs_stable_transactions() {
-            self.shared.epochs.request_urgent();
-        } else if self.sync_mode != SyncMode::No || self.shard.waits_for_transactions() {
+            if self.shared.epochs.request_urgent() {
+                self.wake_other_cores();
+            }
+        } else if self.sync_mode != SyncMode::No
+            || self.shard.waits_for_transactions()
+            || self.shard.batches_in_epoch() >= Some(EPOCH_BATCHES_MAX)
+        {
             self.shared.epochs.request();
         }
     }
@@ -119,9 +168,13 @@ impl ShardEngine {
         let (epochs, epoch) = (&self.shared.epochs, &mut self.epoch);
         let number = epochs.current();
         let is_due = now.mono_us.saturating_sub(epoch.start_us) >= EPOCH_EVERY_US;
-        if epochs.is_finished(number) && epochs.take_request(is_due) {
+        let is_urgent = epochs.is_urgent();
+        if (is_due || is_urgent) && epochs.is_finished(number) && epochs.take_request(is_due) {
             epoch.start_us = now.mono_us;
             epochs.raise_epoch(number + 1);
+            if is_urgent {
+                self.wake_other_cores();
+            }
         }
     }
 

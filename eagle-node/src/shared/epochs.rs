@@ -122,9 +122,15 @@ impl EpochTracker {
         versions.min().unwrap_or(0)
     }
 
-    /// Requests an epoch as soon as the last one ends, because something waits for it.
-    pub(crate) fn request_urgent(&self) {
-        self.wanted.fetch_max(URGENT, Ordering::Relaxed);
+    /// Requests an epoch as soon as the last one ends, because something waits for it. Returns
+    /// whether the request is new.
+    pub(crate) fn request_urgent(&self) -> bool {
+        !self.is_urgent() && self.wanted.swap(URGENT, Ordering::Relaxed) != URGENT
+    }
+
+    /// Whether there is such a request.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.wanted.load(Ordering::Relaxed) == URGENT
     }
 
     /// Requests an epoch.

@@ -3,11 +3,11 @@
 //! imported after the pools, or while the node runs.
 
 use std::sync::{
-    OnceLock,
+    Mutex, MutexGuard, OnceLock,
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use eagle_pmem::{TransactionId, TransactionMark};
+use eagle_pmem::{RecoveryVerdict, TransactionId, TransactionMark, TransactionStep};
 use eagle_shard as shard;
 
 use crate::origin::CoreId;
@@ -39,6 +39,9 @@ pub struct LoadingProgress {
     keys: AtomicU64,
     /// The commands of an AOF were replayed. `keys` does not count the keys that they create.
     has_replayed: AtomicBool,
+    /// It is made once, because cores that decide on different input would truncate acknowledged
+    /// writes.
+    decision: OnceLock<RecoveryDecision>,
 }
 
 #[derive(Debug, Default)]
@@ -46,9 +49,14 @@ struct CoreProgress {
     done: AtomicU64,
     total: AtomicU64,
     is_finished: AtomicBool,
-    /// Empty for a core that finishes without a recovery. Each core reads only this, because cores
-    /// that decide on different input would truncate acknowledged writes.
-    transactions: OnceLock<FoundTransactions>,
+    /// Empty for a core that finishes without a recovery, and after the decision.
+    transactions: Mutex<Option<FoundTransactions>>,
+}
+
+impl CoreProgress {
+    fn transactions(&self) -> MutexGuard<'_, Option<FoundTransactions>> {
+        self.transactions.lock().expect("a panic aborts")
+    }
 }
 
 /// The cross-shard transactions that a core has found at the end of its pool. After a crash the
@@ -62,17 +70,41 @@ pub(crate) struct FoundTransactions {
     pub marks: Vec<TransactionMark>,
 }
 
-/// Whether recovery applies a transaction, given the marks of each shard.
-pub(crate) fn is_applied(
-    id: TransactionId,
-    stable_epoch: u64,
-    marks: &[Vec<TransactionMark>],
-) -> bool {
-    let verdicts = shard::persistence::recovery::decide_transactions(stable_epoch, marks);
-    marks.iter().zip(verdicts).any(|(marks, verdict)| {
-        (0..verdict.truncate_before_mark.unwrap_or(marks.len()))
-            .any(|at| marks[at].id == id && !verdict.discarded_marks.contains(&at))
-    })
+/// What recovery makes of the marks of all shards.
+#[derive(Debug)]
+pub(crate) struct RecoveryDecision {
+    /// The highest epoch that any pool names.
+    pub epoch_max: u64,
+    /// The outcome for each shard.
+    pub verdicts: Vec<RecoveryVerdict>,
+    /// The transactions among the marks that are applied, some of them several times.
+    applied: Vec<TransactionId>,
+}
+
+impl RecoveryDecision {
+    pub(crate) fn new(stable_epoch: u64, marks: &[Vec<TransactionMark>]) -> Self {
+        let verdicts = shard::persistence::recovery::decide_transactions(stable_epoch, marks);
+        let applied = marks.iter().zip(&verdicts).flat_map(|(marks, verdict)| {
+            (0..verdict.truncate_before_mark.unwrap_or(marks.len()))
+                .filter(|at| verdict.discarded_marks.binary_search(at).is_err())
+                .map(|at| &marks[at])
+                .filter(|mark| mark.step.ends_piece() || mark.step == TransactionStep::Commit)
+        });
+        let epoch_of = |mark: &TransactionMark| match &mark.step {
+            // Damage may have taken all batches of the newest epoch.
+            TransactionStep::BatchStart(dependencies) => {
+                dependencies.iter().map(|batch| batch.epoch).fold(mark.id.epoch, u64::max)
+            }
+            _ => mark.id.epoch,
+        };
+        let epoch_max = marks.iter().flatten().map(epoch_of).fold(stable_epoch, u64::max);
+        Self { epoch_max, applied: applied.map(|mark| mark.id).collect(), verdicts }
+    }
+
+    /// Whether this transaction is among the marks, and is applied.
+    pub(crate) fn has_applied(&self, id: TransactionId) -> bool {
+        self.applied.contains(&id)
+    }
 }
 
 impl LoadingProgress {
@@ -83,11 +115,7 @@ impl LoadingProgress {
         let remaining_cores = loads.iter().filter(|loads| **loads).count();
         let part = |loads: &bool| CoreProgress {
             is_finished: AtomicBool::new(!loads),
-            transactions: if *loads {
-                OnceLock::new()
-            } else {
-                FoundTransactions::default().into()
-            },
+            transactions: Mutex::new((!loads).then(FoundTransactions::default)),
             ..CoreProgress::default()
         };
         let cores = loads.iter().map(part).collect();
@@ -205,23 +233,30 @@ impl LoadingProgress {
         !self.cores.is_empty()
     }
 
-    /// Submits the transactions that a core has found. Returns those of all cores, in core order,
-    /// once all have submitted.
+    /// Submits the transactions that a core has found. Returns the decision once all have
+    /// submitted.
     pub(crate) fn submit_transactions(
         &self,
         core: CoreId,
         found: impl FnOnce() -> FoundTransactions,
-    ) -> Option<Vec<FoundTransactions>> {
-        self.cores.get(core.index())?.transactions.get_or_init(found);
-        self.cores.iter().map(|part| part.transactions.get().cloned()).collect()
+    ) -> Option<&RecoveryDecision> {
+        self.cores.get(core.index())?.transactions().get_or_insert_with(found);
+        let decide = || {
+            let take = |core: &CoreProgress| core.transactions().replace(Default::default());
+            let found: Vec<_> = self.cores.iter().filter_map(take).collect();
+            let stable_epoch = found.iter().map(|it| it.stable_epoch).max().unwrap_or_default();
+            RecoveryDecision::new(
+                stable_epoch,
+                &Vec::from_iter(found.into_iter().map(|it| it.marks)),
+            )
+        };
+        let has_all = self.cores.iter().all(|core| core.transactions().is_some());
+        has_all.then(|| self.decision.get_or_init(decide))
     }
 
     /// Whether the loaded pools have ended with this transaction, and recovery has applied it.
     pub(crate) fn has_applied(&self, id: TransactionId) -> bool {
-        let found = self.cores.iter().filter_map(|core| core.transactions.get());
-        let stable_epoch = found.clone().map(|it| it.stable_epoch).max().unwrap_or_default();
-        let marks: Vec<_> = found.map(|it| it.marks.clone()).collect();
-        is_applied(id, stable_epoch, &marks)
+        self.decision.get().is_some_and(|decision| decision.has_applied(id))
     }
 
     /// Records that a core has finished loading, with this many keys.
@@ -229,7 +264,7 @@ impl LoadingProgress {
         if let Some(core) = self.cores.get(core.index())
             && !core.is_finished.swap(true, Ordering::Relaxed)
         {
-            core.transactions.get_or_init(FoundTransactions::default);
+            core.transactions().get_or_insert_default();
             core.done.store(core.total.load(Ordering::Relaxed), Ordering::Relaxed);
             self.duration_ms
                 .fetch_max(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
@@ -249,13 +284,13 @@ mod tests {
         let loading = LoadingProgress::begin(&[true, true, false, true], 0);
         let submit = |core, stable_epoch| {
             let found = || FoundTransactions { stable_epoch, marks: Vec::new() };
-            let all = loading.submit_transactions(CoreId(core), found)?;
-            Some(all.iter().map(|found| found.stable_epoch).collect::<Vec<_>>())
+            let decision = loading.submit_transactions(CoreId(core), found)?;
+            Some((decision.epoch_max, decision.verdicts.len()))
         };
         assert_eq!((submit(0, 7), submit(1, 8)), (None, None));
         loading.finish_core(CoreId(3), 0, 0);
-        assert_eq!(submit(1, 8), Some(vec![7, 8, 0, 0]));
+        assert_eq!(submit(1, 8), Some((8, 4)));
         loading.finish_core(CoreId(1), 0, 0);
-        assert_eq!(submit(0, 7), Some(vec![7, 8, 0, 0]));
+        assert_eq!(submit(0, 7), Some((8, 4)));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use eagle_pmem::{LogPosition, ShardSet};
+use eagle_pmem::{LogPosition, ShardSet, WrittenBatches};
 
 use crate::origin::CoreId;
 
@@ -12,12 +12,14 @@ use crate::origin::CoreId;
 pub struct SyncPositions {
     shards: Vec<ShardPositions>,
     has_any_failed: AtomicBool,
+    /// What the next batch of each shard depends on.
+    pub(crate) written_batches: WrittenBatches,
 }
 
 /// Only the thread that runs a core writes its positions.
 #[derive(Debug, Default)]
 struct ShardPositions {
-    /// It changes with each transaction, so it has its own cache lines.
+    /// It changes with each commit, so it has its own cache lines.
     required: PaddedPosition,
     synced: AtomicU64,
     has_failed: AtomicBool,
@@ -32,7 +34,8 @@ impl SyncPositions {
     /// The state for a node with this many cores.
     #[must_use]
     pub fn new(cores: u16) -> Self {
-        Self { shards: (0..cores).map(|_| ShardPositions::default()).collect(), ..Self::default() }
+        let shards = (0..cores).map(|_| ShardPositions::default()).collect();
+        Self { shards, written_batches: WrittenBatches::new(cores), ..Self::default() }
     }
 
     /// Records whether a shard's pool is on persistent memory, before the node serves.
@@ -63,6 +66,11 @@ impl SyncPositions {
         {
             required.0.store(position.raw(), Ordering::Release);
         }
+    }
+
+    /// The position that sync rounds wait for in a shard's log.
+    pub(crate) fn required(&self, core: CoreId) -> LogPosition {
+        LogPosition::from_raw(self.shards[core.index()].required.0.load(Ordering::Acquire))
     }
 
     /// The shards that have not synced what is required, each with that position.

@@ -249,7 +249,8 @@ impl Log {
     /// hold `len` bytes of records.
     pub(super) fn open_next_extent(&mut self, target: AppendTarget, len: u64) {
         self.seal_extent(target);
-        let count = self.extents.run_len_for(len);
+        let room = if target == AppendTarget::Appended { self.batch_mark_room } else { 0 };
+        let count = self.extents.run_len_for(len + room);
         let kind = match target {
             AppendTarget::Compacted => ExtentKind::Compacted,
             AppendTarget::Appended if count > 1 => ExtentKind::Oversized,
@@ -274,6 +275,7 @@ impl Log {
                 self.extents.get_mut(id).previous_appended = self.last_appended;
             }
             self.last_appended = (self.extents.get(id).sequence, id.raw());
+            self.forget_listed_dependencies();
         }
         self.write_header(id);
         self.defer_run_body_write(id);
@@ -289,7 +291,7 @@ impl Log {
         *cursor = AppendCursor {
             next,
             fast_path_end: next,
-            end: self.extents.records_limit(id),
+            end: self.extents.records_limit(id) - room,
             checksummed_to: next,
             prefaulted_to: if prefaults && !has_pages { next } else { u64::MAX },
             is_rest_released: false,
@@ -312,6 +314,9 @@ impl Log {
 
     /// Seals the open extent, if there is one, and frees it if it has no live records.
     pub(super) fn seal_extent(&mut self, target: AppendTarget) {
+        if target == AppendTarget::Appended {
+            self.mark_batch();
+        }
         self.checksum_pending(target);
         self.write_seal(target);
         let cursor =

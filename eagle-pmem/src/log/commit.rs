@@ -85,6 +85,7 @@ impl Log {
         self.update_pins();
         self.pins.has_freed_in_batch = false;
         self.invalidate_freed_headers();
+        self.mark_batch();
         // Tells a later recovery how far the log is synced.
         self.append_sync_marker();
         self.checksum_all();
@@ -97,6 +98,7 @@ impl Log {
         if self.domain.is_dax() {
             self.commit_dax();
         }
+        self.note_batch_commit();
         (position, is_staged)
     }
 
@@ -161,6 +163,9 @@ impl Log {
     ///
     /// Within a group, another record of that group must follow.
     pub(super) fn checksum_pending(&mut self, target: AppendTarget) {
+        if target == AppendTarget::Appended {
+            self.open_batch();
+        }
         let AppendCursor { next, checksummed_to, seed, .. } = self.append_cursors[target as usize];
         let mut at = checksummed_to;
         while at < next {

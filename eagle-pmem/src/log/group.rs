@@ -75,10 +75,11 @@ impl Log {
             return;
         }
         let id = cursor.extent;
-        let count = self.extents.run_len_for(cursor.next - self.extents.records_start(id));
+        let (used, room) = (cursor.next - self.extents.records_start(id), self.batch_mark_room);
+        let count = self.extents.run_len_for(used + room);
         if count < self.extents.get(id).run_len {
             let freed = self.extents.shorten_run(id, count);
-            cursor.set_end(self.extents.records_limit(id));
+            cursor.set_end(self.extents.records_limit(id) - room);
             self.free_unwritten(freed);
             if let Some(sync) = &mut self.durability {
                 sync.shorten_run(id.raw(), count);

@@ -109,7 +109,7 @@ pub struct RecoveryScan {
     already_freed: Vec<ExtentId>,
     /// Extents that end without a seal.
     unsealed_extents: Vec<ExtentId>,
-    /// The one among them that ends before an incomplete transaction that clients may have seen.
+    /// The one among them that ends early because another shard lacks something.
     truncated_extent: Option<ExtentId>,
     /// Byte ranges of records that belong to incomplete transactions.
     discarded_ranges: Vec<Range<u64>>,

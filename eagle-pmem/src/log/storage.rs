@@ -485,13 +485,11 @@ impl Log {
     /// file.
     pub(super) fn defer_run_body_write(&mut self, id: ExtentId) {
         let run = self.extents.get(id).run_len;
-        if run > 1
-            && !self.domain.is_dax()
-            && let Some(sync) = &mut self.durability
-        {
-            // This position is beyond every commit that was started earlier.
+        if run > 1 && !self.domain.is_dax() && self.durability.is_some() {
+            // The limit is beyond every commit that was started earlier.
             self.position.advance(RECORD_ALIGN as u64);
-            sync.open_run(id.raw(), run, self.position);
+            let limit = self.commit_limit_for_run();
+            self.durability.iter_mut().for_each(|sync| sync.open_run(id.raw(), run, limit));
         }
     }
 

@@ -14,10 +14,12 @@
 //! - headers of new extents do not claim that the record's extent is fully durable, so a recovery
 //!   surveys it.
 //!
+//! The same holds for a batch that may depend on those of other shards ([`super::batch_order`]).
+//!
 //! The node determines which transactions are stable, and reports it with
 //! [`Log::set_all_shards_durable_epoch`]. The log first writes that to the superblock.
 
-use super::Log;
+use super::{AppendTarget, Log};
 use crate::layout::record_bytes_max;
 use crate::offset::{LogPosition, PoolOffset};
 use crate::record::{RecordKind, RecordParts};
@@ -119,6 +121,20 @@ impl Log {
     /// Registers the transaction records that recovery found, starting in this extent.
     pub(super) fn add_recovered_unstable(&mut self, sequence: u64, epoch: u64) {
         self.add_unstable(UnstableStart { position: LogPosition::default(), sequence, epoch });
+    }
+
+    /// Registers the batch that has just ended, ahead of the transaction records within it.
+    #[inline]
+    pub(super) fn add_unstable_batch(&mut self, position: LogPosition, epoch: u64) {
+        let extent = self.append_cursors[AppendTarget::Appended as usize].extent;
+        let mut batch =
+            UnstableStart { position, sequence: self.extents.get(extent).sequence, epoch };
+        let starts = &mut self.unstable_transactions.starts;
+        while let Some(within) = starts.pop_back_if(|start| start.position > position) {
+            batch.sequence = batch.sequence.min(within.sequence);
+            batch.epoch = batch.epoch.max(within.epoch);
+        }
+        self.add_unstable(batch);
     }
 
     /// Called once the superblock durably says that transactions of lower epochs are stable.

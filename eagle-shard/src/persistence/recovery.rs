@@ -12,6 +12,10 @@
 //! - If clients may have seen it on a shard, that shard's log is truncated before its `Commit`.
 //!   That may remove parts of other transactions, so truncation repeats until nothing changes.
 //!
+//! The markers also show the *batches* of each log, and those of other shards that they depend on
+//! ([`WrittenBatches`]). A log is truncated before a batch if one of those is missing. So no write
+//! survives without one that was visible before it, and the result is a state that has existed.
+//!
 //! Invariants: a log's end never moves forward, and a second call on the result changes nothing.
 //!
 //! From: Strom and Yemini, "Optimistic Recovery in Distributed Systems", 1985.
@@ -19,7 +23,8 @@
 use std::collections::{HashMap, HashSet};
 
 use eagle_pmem::{
-    RecoveryVerdict, ShardSet, TransactionId, TransactionMark, TransactionStep, mark_bytes_max,
+    BATCH_FORMAT_VERSION, LogPosition, RecoveryVerdict, ShardSet, TransactionId, TransactionMark,
+    TransactionStep, WrittenBatches, mark_bytes_max,
 };
 
 use crate::shard::{Shard, hash_key};
@@ -42,8 +47,8 @@ impl MarkerTable {
         let mut transactions: HashMap<TransactionId, FoundMarkers> = HashMap::new();
         for (shard, markers) in (0..).zip(shards) {
             for (at, marker) in markers.iter().enumerate() {
-                let found = transactions.entry(marker.id).or_default();
                 if let TransactionStep::Prepare(writers) = &marker.step {
+                    let found = transactions.entry(marker.id).or_default();
                     writers.iter().for_each(|writer| found.shards.insert(writer));
                     found.last_piece.insert(shard, at);
                 }
@@ -57,7 +62,7 @@ impl MarkerTable {
         if transaction.epoch < self.stable_epoch {
             return true;
         }
-        let found = &self.found[&transaction];
+        let Some(found) = self.found.get(&transaction) else { return false };
         let is_present = |shard: u16| {
             let end = ends.get(usize::from(shard)).copied().unwrap_or_default();
             found.last_piece.get(&shard).is_some_and(|at| *at < end)
@@ -65,6 +70,16 @@ impl MarkerTable {
         let mut writers = found.shards.iter().peekable();
         writers.peek().is_some() && writers.all(is_present)
     }
+}
+
+/// The epoch and number of the last batch that these markers show to be complete. Damage may hide
+/// any batch, and must not take the synced writes of other shards with it.
+fn last_batch(markers: &[TransactionMark]) -> Option<(u64, u32)> {
+    markers.iter().rev().find_map(|marker| match marker.step {
+        TransactionStep::BatchEnd => Some((marker.id.epoch, marker.id.number)),
+        TransactionStep::Damage => Some((u64::MAX, u32::MAX)),
+        _ => None,
+    })
 }
 
 /// Keys that are protected from expiry and eviction.
@@ -99,10 +114,19 @@ pub fn decide_transactions(
     let mut ends: Vec<usize> = shards.iter().map(Vec::len).collect();
     loop {
         let mut has_moved = false;
+        let last_batches: Vec<_> =
+            shards.iter().zip(&ends).map(|(markers, end)| last_batch(&markers[..*end])).collect();
+        let is_kept = |batch: &TransactionId| {
+            let last = last_batches.get(usize::from(batch.coordinator)).copied().flatten();
+            batch.epoch < stable_epoch || last >= Some((batch.epoch, batch.number))
+        };
         for (shard, markers) in shards.iter().enumerate() {
-            let is_broken = |marker: &TransactionMark| {
-                marker.step == TransactionStep::Commit
-                    && !transactions.is_complete(marker.id, &ends)
+            let is_broken = |marker: &TransactionMark| match &marker.step {
+                TransactionStep::Commit => !transactions.is_complete(marker.id, &ends),
+                TransactionStep::BatchStart(dependencies) => {
+                    marker.id.epoch >= stable_epoch && !dependencies.iter().all(is_kept)
+                }
+                _ => false,
             };
             if let Some(end) = markers[..ends[shard]].iter().position(is_broken) {
                 (ends[shard], has_moved) = (end, true);
@@ -114,8 +138,7 @@ pub fn decide_transactions(
     }
     let verdict = |(markers, end): (&Vec<TransactionMark>, &usize)| {
         let is_discarded = |at: &usize| {
-            markers[*at].step != TransactionStep::Commit
-                && !transactions.is_complete(markers[*at].id, &ends)
+            markers[*at].step.ends_piece() && !transactions.is_complete(markers[*at].id, &ends)
         };
         RecoveryVerdict {
             truncate_before_mark: (*end < markers.len()).then_some(*end),
@@ -175,6 +198,43 @@ impl Shard {
     /// Appends the `Commit` marker, after which clients may see the transaction on this shard.
     pub fn append_transaction_commit(&mut self, transaction: TransactionId) {
         self.log.append_transaction_commit(transaction);
+    }
+
+    /// Makes the log order its batches from now on, if the format limit allows that. See
+    /// [`eagle_pmem::Log::order_batches`].
+    pub fn order_batches(&mut self, written: &WrittenBatches, shard: u16, epoch: u64) {
+        if self.batches_in_epoch().is_none() && self.allows_format(BATCH_FORMAT_VERSION) {
+            self.log.order_batches(written, shard, epoch);
+        }
+    }
+
+    /// See [`eagle_pmem::Log::batches_in_epoch`].
+    #[inline]
+    #[must_use]
+    pub fn batches_in_epoch(&self) -> Option<u32> {
+        self.log.batches_in_epoch()
+    }
+
+    /// See [`eagle_pmem::Log::set_batch_epoch`].
+    pub fn set_batch_epoch(&mut self, epoch: u64) {
+        self.log.set_batch_epoch(epoch);
+    }
+
+    /// See [`eagle_pmem::Log::end_ordered_batch`].
+    #[inline]
+    pub fn end_ordered_batch(&mut self) -> Option<LogPosition> {
+        self.log.end_ordered_batch()
+    }
+
+    /// See [`eagle_pmem::Log::publish_batches`].
+    #[inline]
+    pub fn publish_batches(&mut self, written: LogPosition, prepare: impl FnOnce(LogPosition)) {
+        self.log.publish_batches(written, prepare);
+    }
+
+    /// See [`eagle_pmem::Log::withdraw_earlier_batches`].
+    pub fn withdraw_earlier_batches(&mut self) {
+        self.log.withdraw_earlier_batches();
     }
 
     /// Holds space for a transaction's markers, and counts its announced `bytes` against later
@@ -261,7 +321,7 @@ impl Shard {
 
     /// Whether no crash can roll back the writes before this position, once they are synced.
     #[must_use]
-    pub fn is_safe_from_rollback(&self, position: eagle_pmem::LogPosition) -> bool {
+    pub fn is_safe_from_rollback(&self, position: LogPosition) -> bool {
         self.log.is_safe_from_rollback(position)
     }
 }

@@ -327,7 +327,8 @@ impl Shard {
         if !self.has_recovery_verdict() {
             let markers = self.transaction_markers();
             assert!(
-                markers.is_empty() || self.config.shard_count == 1,
+                markers.iter().all(|marker| marker.step == eagle_pmem::TransactionStep::Damage)
+                    || self.config.shard_count == 1,
                 "transactions are decided for all shards of a node together"
             );
             self.apply_verdict(&recovery::decide_transactions(self.stable_epoch(), &[markers])[0]);

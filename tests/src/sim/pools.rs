@@ -40,6 +40,12 @@ impl SimNode {
         Self::with_shards(params, config, shards, RewindFiles::default()).opened()
     }
 
+    /// The image of a core's pool after a power loss that keeps nothing unsynced.
+    #[must_use]
+    pub fn durable_image(&self, core: usize) -> Vec<u8> {
+        self.files[core].durable_contents()
+    }
+
     /// Runs the node until it has opened its pools.
     ///
     /// # Panics

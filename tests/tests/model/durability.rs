@@ -13,8 +13,9 @@ use eagle_node::{
     engine::durability::StorageOpKind,
     origin::ConnId,
 };
+use eagle_pmem::{RecoveryVerdict, TransactionStep};
 use eagle_resp::RespValue;
-use eagle_shard::call::DbId;
+use eagle_shard::{call::DbId, persistence::recovery::decide_transactions};
 use eagle_tests::{
     first_seeds,
     raw_client::encode,
@@ -276,6 +277,97 @@ fn an_idle_shard_records_its_last_sync() {
 }
 
 #[test]
+fn several_shards_sync_about_once_a_second_and_not_while_idle() {
+    // The syncs of the epochs replace the periodic ones. The third shard is never written.
+    let mut sim = sim_node(7, 3, SyncMode::EverySec, 2);
+    let at = sim.connect(0);
+    let keys = (0..).map(|number: u32| format!("key{number}"));
+    let keys = keys.filter(|key| !sim.cores[2].owns_key(key.as_bytes()));
+    let (start, before) = (sim.turn, sim.syncs.clone());
+    for key in Vec::from_iter(keys.take(500)) {
+        assert_eq!(sim.request(at, &["SET", &key, "v"]), ok());
+        (0..15).for_each(|_| sim.step());
+    }
+    let seconds = (sim.turn - start).div_ceil(1000) as usize;
+    assert!(sim.syncs[0] - before[0] <= seconds * 3 / 2, "{:?} in {seconds} s", sim.syncs);
+    assert_eq!(sim.syncs[2], before[2]);
+    (0..5_000).for_each(|_| sim.step());
+    let before = sim.syncs.clone();
+    (0..10_000).for_each(|_| sim.step());
+    assert_eq!(sim.syncs, before);
+}
+
+/// A node whose shard 1 has acknowledged `a` and cannot write it, and whose shard 0 then has `b`.
+fn node_with_an_unsynced_earlier_write(sync: SyncMode) -> (SimNode, ClientHandle) {
+    let mut sim = sim_node(1, 2, sync, 2);
+    let [first, second] = [1, 0].map(|core| sim.connect(core));
+    assert_eq!(sim.request(first, &["MSET", "a", "old", "b", "old"]), ok());
+    sim.request(first, &["WAITAOF", "1", "0", "0"]);
+    (0..3_000).for_each(|_| sim.step());
+    sim.stalled[1] = true;
+    assert_eq!(sim.request(first, &["SET", "a", "the earlier value"]), ok());
+    assert_eq!(sim.request(second, &["SET", "b", "the later value"]), ok());
+    (sim, second)
+}
+
+#[test]
+fn a_synced_write_is_dropped_with_an_earlier_one_of_another_shard() {
+    // The writes are of different clients. A crash of the process keeps both.
+    for (is_killed, kept) in [(false, ["old"; 2]), (true, ["the earlier value", "the later value"])]
+    {
+        let (mut sim, _) = node_with_an_unsynced_earlier_write(SyncMode::EverySec);
+        (0..2_000).for_each(|_| sim.step());
+        assert!(is_persisted(&sim, b"the later value", true));
+        let mut rng = fastrand::Rng::with_seed(1);
+        let image = |core| match is_killed {
+            true => sim.kill_image(core, &mut rng),
+            false => sim.durable_image(core),
+        };
+        let images = (0..2).map(image).collect();
+        let mut sim = SimNode::open(sim.params.clone(), Config::default(), images).opened();
+        assert_eq!(sim.cores[0].shard().recovery_report().dropped.is_empty(), is_killed);
+        let kept = RespValue::Array(kept.map(|value| RespValue::Bulk(value.into())).into());
+        for _ in 0..3 {
+            let at = sim.connect(0);
+            assert_eq!(sim.request(at, &["MGET", "a", "b"]), kept);
+            sim.restart(&Config::default(), false, &mut rng).expect("a restart");
+        }
+    }
+}
+
+#[test]
+fn no_reply_promises_a_sync_before_the_earlier_writes_of_other_shards_have_one() {
+    // A power loss would take the write that the reply exposes, although its own shard has synced.
+    for request in [&[&b"GET"[..], b"b"][..], &[b"SET", b"b", b"again"]] {
+        let (mut sim, at) = node_with_an_unsynced_earlier_write(SyncMode::No);
+        assert_eq!(sim.request(at, &["CLIENT", "DURABILITY", "always"]), ok());
+        sim.clear_received(at);
+        sim.send(at, &encode(request));
+        let is_answered = |sim: &SimNode| !sim.connection(at).received.is_empty();
+        assert!(!sim.run_until(2_000, is_answered));
+        sim.stalled[1] = false;
+        assert!(sim.run_until(100, is_answered));
+    }
+}
+
+#[test]
+fn damage_takes_no_write_of_another_shard() {
+    // It is in the mark of the earlier write, which the later one depends on.
+    let (mut sim, at) = node_with_an_unsynced_earlier_write(SyncMode::No);
+    sim.stalled[1] = false;
+    sim.request(at, &["WAITAOF", "1", "0", "0"]);
+    (0..3_000).for_each(|_| sim.step());
+    let mut images = Vec::from_iter((0..2).map(|core| sim.durable_image(core)));
+    let value = b"the earlier value";
+    let end = memmem::find(&images[1], value).expect("it is synced") + value.len();
+    images[1][end.next_multiple_of(8)] ^= 1;
+    let sim = SimNode::open(sim.params.clone(), Config::default(), images);
+    let marks = Vec::from_iter(sim.cores.iter().map(|core| core.shard().transaction_markers()));
+    assert!(marks[1].last().is_some_and(|mark| mark.step == TransactionStep::Damage));
+    assert_eq!(decide_transactions(0, &marks)[0], RecoveryVerdict::default());
+}
+
+#[test]
 fn a_snapshot_waits_until_the_pools_have_its_writes() {
     // One shard cannot sync. The transaction would be rolled back on both without its part.
     for seed in 0..4 {
@@ -327,8 +419,8 @@ fn write_until_stalled(sim: &mut SimNode, at: ClientHandle, key: &str) -> u64 {
 
 #[test]
 fn writers_wait_once_a_write_is_unsynced_for_five_seconds() {
-    // Readers get even the key that a writer waits for. The other shard is only affected after a
-    // common transaction, because a rollback of that would take its later writes.
+    // Readers get even the key that a writer waits for. The other shard is only affected once it
+    // has a write that a power loss would take with those of the stalled one.
     for (seed, key, is_shared) in [(0, "a", false), (1, "a", false), (2, "b", true)] {
         let mut sim = sim_node(seed, 2, SyncMode::EverySec, 2);
         let [writer, reader] = [0, 1].map(|core| sim.connect(core));

@@ -434,7 +434,8 @@ fn pools_of_every_format_version_load_intact() {
     let versions: Vec<u32> =
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
     assert!([1, 2, 3, 5, 6, 7, 8, LAYOUT_VERSION].iter().all(|version| versions.contains(version)));
-    for version in (LAYOUT_VERSION + 1..=FORMAT_VERSION).filter(|it| *it != format_11::VERSION) {
+    let without_type = [format_11::VERSION, eagle_pmem::BATCH_FORMAT_VERSION];
+    for version in (LAYOUT_VERSION + 1..=FORMAT_VERSION).filter(|it| !without_type.contains(it)) {
         assert!(eagle_shard::types::TYPES.iter().any(|it| it.format_version == version));
     }
     for version in versions {

@@ -5,6 +5,9 @@
 //! all shards at once. The process is killed or loses power at any time, including during recovery,
 //! which leaves each pool in any valid crash state. After each start the total of the money is
 //! unchanged, the token has one name, and each set of markers has one value.
+//!
+//! The clients also take turns at a series of numbered steps, which are plain writes to all shards.
+//! No step survives without the ones before it.
 
 use eagle_node::{
     config::{Config, SyncMode},
@@ -29,6 +32,8 @@ const COUNTERS: usize = 6;
 const CLIENTS: usize = 4;
 /// Marker sets per client: enough that most are old when compaction moves them.
 const SETS: usize = 12;
+/// The keys that the steps write in rotation.
+const STEP_KEYS: i64 = 11;
 
 /// A client's pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,8 @@ enum PendingWrite {
     Other,
     Marker(usize, i64),
     Count(usize),
+    /// Steps up to this one, and whether its reply promises a sync.
+    Step(i64, bool),
     /// A sync of everything that was acknowledged when it was sent.
     Sync(AckedState),
 }
@@ -49,6 +56,7 @@ impl AckedState {
             other.markers.iter().flatten().chain(&other.counters),
         );
         own.zip(others).for_each(|(own, other)| *own = (*own).max(*other));
+        self.step = self.step.max(other.step);
         self
     }
 }
@@ -66,6 +74,7 @@ struct TransactionClient {
 struct AckedState {
     markers: [[i64; SETS]; CLIENTS],
     counters: [i64; COUNTERS],
+    step: i64,
 }
 
 struct TransactionFixture {
@@ -91,7 +100,9 @@ struct TransactionFixture {
 
 fn integer(value: &RespValue) -> i64 {
     match value {
-        RespValue::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a number"),
+        RespValue::Bulk(text) => {
+            String::from_utf8_lossy(text).trim_end().parse().expect("a number")
+        }
         RespValue::Null => 0,
         other => panic!("{other:?} is no number"),
     }
@@ -100,6 +111,16 @@ fn integer(value: &RespValue) -> i64 {
 fn array(value: RespValue) -> Vec<RespValue> {
     let RespValue::Array(values) = value else { panic!("{value:?} is no array") };
     values
+}
+
+/// Returns the last step, if the keys are as it has left them and it is at least `least`.
+fn check_steps(found: &[i64], least: i64) -> Result<i64, String> {
+    let last = found.iter().copied().max().unwrap_or_default();
+    let expected = (0..STEP_KEYS).map(|key| (last - (last - key).rem_euclid(STEP_KEYS)).max(0));
+    if last < least || !expected.eq(found.iter().copied()) {
+        return Err(format!("the steps are {found:?}, and {least} was acknowledged"));
+    }
+    Ok(last)
 }
 
 impl TransactionFixture {
@@ -165,7 +186,30 @@ impl TransactionFixture {
         self.clients = (0..CLIENTS).map(|nth| client(self.sim.connect(nth % cores))).collect();
     }
 
+    /// The next steps, as a pipeline. A few are longer than an extent.
+    fn next_steps(&mut self) -> (PendingWrite, usize, Vec<u8>) {
+        let (rng, mut last) = (&mut self.rng, self.acknowledged.step);
+        let mut requests: Vec<Vec<u8>> = Vec::new();
+        for _ in 0..rng.usize(1..=3) {
+            last += 1;
+            let padding = if rng.u8(..40) == 0 { rng.usize(..150_000) } else { rng.usize(..3000) };
+            let value = format!("{last}{}", " ".repeat(padding));
+            let key = format!("step:{}", last % STEP_KEYS);
+            requests.push(encode(&[b"SET", key.as_bytes(), value.as_bytes()]));
+        }
+        let is_synced = self.sync != SyncMode::Always && rng.u8(..16) == 0;
+        if is_synced {
+            requests.insert(requests.len() - 1, encode(&[b"CLIENT", b"DURABILITY", b"always"]));
+            requests.push(encode(&[b"CLIENT", b"DURABILITY", b"everysec"]));
+        }
+        (PendingWrite::Step(last, is_synced), requests.len(), requests.concat())
+    }
+
     fn random_request(&mut self, client: usize) -> (PendingWrite, usize, Vec<u8>) {
+        let is_step = |it: &TransactionClient| matches!(it.pending, Some(PendingWrite::Step(..)));
+        if !self.clients.iter().any(is_step) && self.rng.bool() {
+            return self.next_steps();
+        }
         let rng = &mut self.rng;
         let accounts =
             [rng.usize(..ACCOUNTS), rng.usize(..ACCOUNTS)].map(|nth| format!("account:{nth}"));
@@ -280,6 +324,12 @@ impl TransactionFixture {
                 Some(PendingWrite::Sync(acknowledged)) => {
                     self.synced = acknowledged.merge(self.synced);
                 }
+                Some(PendingWrite::Step(step, is_synced)) => {
+                    self.acknowledged.step = step;
+                    if is_synced {
+                        self.synced.step = step;
+                    }
+                }
                 Some(PendingWrite::Count(counter)) => {
                     let RespValue::Integer(count) = reply else { panic!("{reply:?} is no count") };
                     let highest = &mut self.acknowledged.counters[counter];
@@ -337,6 +387,9 @@ impl TransactionFixture {
                 least.counters
             ));
         }
+        let steps: Vec<i64> = read("step", STEP_KEYS as usize).iter().map(integer).collect();
+        self.acknowledged.step =
+            check_steps(&steps, least.step).map_err(|error| format!("after {cause} {error}"))?;
         self.sim.check_shards()?;
         self.acknowledged.counters.copy_from_slice(&counters);
         self.acknowledged.markers = markers;

@@ -10,7 +10,7 @@ use eagle_tests::{
     process::{ServerProcess, eagledb_path},
     raw_client::RawClient,
     sim::{SimNode, SimParams},
-    wait::{wait_for, wait_until},
+    wait::{TIMEOUT, wait_for, wait_until},
 };
 
 #[test]
@@ -229,7 +229,12 @@ fn a_restart_continues_the_period_and_the_pass() {
     conn.run_pipeline((0..1000).map(|key| format!("SET {key} {value}")));
     conn.call(&["WAITAOF", "1", "0", "0"]);
     assert_eq!(info(&mut conn, "eagle_scrub_bytes") + info(&mut conn, "eagle_scrub_file_bytes"), 0);
-    ServerProcess::kill_all([&mut node]);
+    // After a crash, a pass would skip the extents that are not stable yet.
+    node.signal("TERM");
+    node.wait(TIMEOUT).expect("it stops");
+    for name in ["shard-00.checkpoint", "shard-01.checkpoint"] {
+        std::fs::remove_file(node.dir().join(name)).expect("a checkpoint");
+    }
 
     let old = recent - 2 * 86_400_000;
     std::fs::write(&path, format!("{recent} 0 {recent} 0\n{old} 2 {old} 2\n")).expect("a write");

@@ -46,9 +46,7 @@ impl KeyCell {
         let mut themes =
             Vec::from_iter([first].into_iter().chain(second.filter(|_| rng.bool()).copied()));
         let (name, tag) = (format!("c{id}"), rng.usize(..TAGS.len()));
-        // Each shard loses its own last writes, so such a cell must be on one.
-        let needs_tag = recipe.is_cluster() || recipe.has("unsynced-power-loss");
-        let has_tag = needs_tag || recipe.has("hash-tags") && rng.bool();
+        let has_tag = recipe.is_cluster() || recipe.has("hash-tags") && rng.bool();
         let prefix = format!("{}{name}:", if has_tag { TAGS[tag].0 } else { "" });
         let keys = themes.iter().map(|theme| {
             let count = if theme.create.is_some() { rng.usize(2..=3) } else { 0 };

@@ -122,7 +122,6 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
 /// Faults of the server that are not fixed yet, by the ingredients that show them. A world that has
 /// all of a row loses the last one, unless `EAGLE_SWARM_KNOWN` is set. A release has no row here.
 const KNOWN_FAULTS: &[(&str, &str)] = &[
-    ("shards unsynced-power-loss flushes", "each shard loses its own last writes"),
     (
         "shards definitions-in-transactions",
         "others change libraries within an EXEC, and replicas change aliases in another order",
@@ -175,6 +174,7 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("previous-release subscribers", "0.4.0 can crash on a script then"),
     ("shards hung-disk", "the test does not know which shard has stopped its writers"),
     ("previous-release save-before-power-loss", "its snapshots sync no pool"),
+    ("shards previous-release unsynced-power-loss", "each of its shards loses its own last writes"),
     ("previous-release bad-byte", "it records a sync only with the next write"),
     ("previous-release hung-disk", "its writers do not wait"),
     ("previous-release lost-rights", "its waiting commands keep their permissions"),

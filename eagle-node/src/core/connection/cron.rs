@@ -181,6 +181,7 @@ impl Core {
         self.engine.publish_scrub_progress();
         self.engine.publish_pool_sizes();
         self.engine.advance_set_version(now);
+        self.engine.start_batch_order();
         self.engine.record_last_sync(now);
         self.engine.limit_sync_lag(now);
         self.publish_write_count();

@@ -480,6 +480,8 @@ fn call_synced(
     keys: CallKeys<'_>,
     out: (&mut Vec<u8>, Option<&mut ReplyReferences>),
 ) -> Result<Option<DurablePosition>, NoReply> {
+    // The holder's round must cover all that the writes which it may read depend on.
+    core_at(home, to).engine.end_batch();
     // The held core has no reply that waits, so it needs no sync round of its own.
     let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
     let replicated = call(home, to, &RequestContext { meta, ..*context }, keys, out)?;

@@ -43,6 +43,7 @@ use crate::{
             fan_out::{FanOut, FanOutKind},
         },
     },
+    engine::durability::commit_gate::{DurabilityLevel, DurablePosition},
     engine::request::RequestContext,
     origin::{ConnId, NO_CLIENT, TurnTime},
     script::library::LibrarySet,
@@ -235,7 +236,7 @@ impl Core {
         if let Some(cut) = self.engine.shard.complete_snapshot_position()
             && is_saved
             && self.engine.gate.commits_need_file_io()
-            && self.engine.gate.synced_to() < cut
+            && self.engine.gate.watermarks().synced < cut
         {
             return self.await_snapshot_sync(number, cut);
         }
@@ -252,8 +253,9 @@ impl Core {
         if self.engine.storage.is_disk_full {
             tracing::warn!("The snapshot fails: shard {} cannot write to its pool", self.id.0);
             self.shared.snapshots.abort(number);
-        } else if !self.engine.storage.is_sync_requested(cut) {
-            self.engine.storage.request_sync(cut);
+        } else if !self.engine.storage.is_durability_requested(cut) {
+            let position = DurablePosition::new(cut, DurabilityLevel::Synced);
+            self.engine.storage.request_durability(position, self.engine.gate.watermarks());
             // The next turn starts it.
             self.engine.background_due = true;
         }

@@ -214,6 +214,10 @@ impl ShardEngine {
             Some((_, Some(cut))) => {
                 let position = DurablePosition::new(cut, DurabilityLevel::Synced);
                 self.storage.request_durability(position, self.gate.storage_watermarks());
+                // With `sync no`, nothing else may start an epoch.
+                if !shard.is_safe_from_rollback(cut) {
+                    self.shared.epochs.request();
+                }
             }
         }
     }

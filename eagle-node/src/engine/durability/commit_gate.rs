@@ -21,6 +21,7 @@
 //! can roll it back. Other clients can see them after the unlock, although another shard may not
 //! have synced its part. The core learns which transactions are stable at the end of a *sync
 //! round*, in which it waits for the syncs of other shards (`engine::durability::sync_round`).
+//! The same holds for any write that follows an unsynced one of another shard.
 //!
 //! In a cluster, replies also wait until all in-sync replicas have the data that they expose
 //! ([`crate::engine::replication::replica_gate`]).
@@ -370,7 +371,10 @@ impl CommitGate {
     }
 
     fn first_unstable(&self) -> Option<LogPosition> {
-        self.unstable_from[0].or(self.unstable_from[1])
+        match self.unstable_from {
+            [Some(earlier), Some(later)] => Some(earlier.min(later)),
+            [earlier, later] => earlier.or(later),
+        }
     }
 
     /// Whether a reply that waits for this position also waits for the end of a sync round.
@@ -396,6 +400,13 @@ impl CommitGate {
         keys.iter().for_each(|hash| self.unstable_keys[1].set(*hash));
         self.unstable_keys[1].matches_all |= is_all_keys;
         self.unstable_keys[1].has_keys = true;
+    }
+
+    /// Records that the log from `position` on depends on writes of other shards.
+    #[inline]
+    pub(crate) fn record_dependency(&mut self, position: LogPosition) {
+        let first = self.unstable_from[1].get_or_insert(position);
+        *first = position.min(*first);
     }
 
     /// Adds a key to those of the next [`Self::record_unlock`] at [`DurabilityLevel::Written`].

@@ -1,6 +1,7 @@
 //! Durability: which replies may be sent (the commit gate), when the shard's log file (its *pool*)
 //! is written and synced, and how a core recovers its data at startup.
 
+mod batch_order;
 pub(crate) mod checkpoint;
 pub mod commit_gate;
 pub(crate) mod index_saver;

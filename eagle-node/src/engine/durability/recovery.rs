@@ -13,8 +13,8 @@
 
 use std::sync::atomic::Ordering;
 
-use eagle_pmem::{RecoveryVerdict, TransactionMark};
-use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
+use eagle_pmem::RecoveryVerdict;
+use eagle_shard::{ReplayError, call::DbId, shard::Shard};
 
 use crate::{
     engine::{ShardEngine, durability::StorageActions},
@@ -150,15 +150,11 @@ impl ShardEngine {
             stable_epoch: shard.stable_epoch(),
             marks: shard.transaction_markers(),
         };
-        let Some(found) = self.shared.loading.submit_transactions(self.id, found) else {
+        let Some(decision) = self.shared.loading.submit_transactions(self.id, found) else {
             return false;
         };
-        let stable_epoch = found.iter().map(|found| found.stable_epoch).max().unwrap_or_default();
-        let epochs = found.iter().flat_map(|found| &found.marks).map(|mark| mark.id.epoch);
-        self.shared.epochs.raise_epoch(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
-        let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
-        let verdicts = recovery::decide_transactions(stable_epoch, &marks);
-        let verdict = &verdicts[self.id.index()];
+        self.shared.epochs.raise_epoch(decision.epoch_max + 1);
+        let verdict = &decision.verdicts[self.id.index()];
         self.shard.apply_verdict(verdict);
         eagle_pmem::reached!("transactions_resolved");
         eagle_pmem::reached!("transaction_rolled_back", *verdict != RecoveryVerdict::default());
@@ -177,7 +173,7 @@ pub(crate) fn log_losses(shard: &Shard, core: u16) {
         };
         tracing::warn!(
             "Shard {core} dropped {bytes} bytes at the end of its pool. They look like an \
-                 unfinished write or transaction. {copy}"
+                 unfinished write or transaction, or follow one that another shard lacks. {copy}"
         );
     }
     for damage in &report.damage {

@@ -177,9 +177,9 @@ impl StorageOperations {
         self.sync_wanted_to = self.sync_wanted_to.max(position);
     }
 
-    /// Whether that has been requested.
-    pub(crate) fn is_sync_requested(&self, position: LogPosition) -> bool {
-        self.sync_wanted_to >= position
+    /// Whether something waits until no power loss can take the log up to this position.
+    pub(crate) fn is_durability_requested(&self, position: LogPosition) -> bool {
+        self.stable_wanted_to >= position
     }
 
     /// The position up to which commits have started.
@@ -331,6 +331,7 @@ impl ShardEngine {
 
     /// Commits the turn's writes, to the stage if that is sufficient.
     fn commit_turn(&mut self, now: TurnTime) {
+        self.end_batch();
         let watermarks = self.gate.storage_watermarks();
         // The next commit may stop short of the end of the log, while the header of an oversized
         // record is not synced.
@@ -352,7 +353,7 @@ impl ShardEngine {
         storage.committed_to = committed.position;
         self.gate.begin_commit(committed.position, self.shard.log_position());
         if committed.is_written {
-            self.gate.finish_write();
+            self.finish_commit_write();
             self.count_written(now, now.mono_us);
         }
     }
@@ -575,7 +576,7 @@ impl ShardEngine {
         self.shard.on_written(writing.position);
         self.storage.in_file_to = writing.position;
         if writing.is_awaited {
-            self.gate.finish_write();
+            self.finish_commit_write();
             self.count_written(now, writing.start_us);
         }
         if writing.has_linked_sync {

@@ -5,6 +5,7 @@
 
 use eagle_pmem::LogPosition;
 
+use super::commit_gate::DurabilityLevel;
 use crate::{engine::ShardEngine, origin::TurnTime};
 
 /// The pause after which a marker gets a commit and a sync of its own, in microseconds.
@@ -40,8 +41,17 @@ impl ShardEngine {
         }
     }
 
-    /// The end of the log without the markers of a pause, for which no client needs to wait.
+    /// The end of the log without the markers of a pause and the record of a stable epoch, for
+    /// which no client needs to wait.
     pub(crate) fn position_before_idle_markers(&self) -> LogPosition {
+        let synced = self.gate.watermarks().synced;
+        if self.shard.batches_in_epoch().is_some()
+            && !self.gate.is_dirty(DurabilityLevel::Synced)
+            && !self.gate.has_failed()
+            && self.shared.sync_positions.required(self.id) <= synced
+        {
+            return synced;
+        }
         let (marker, position) = (&self.storage.idle_marker, self.shard.log_position());
         if position == marker.end { marker.start } else { position }
     }

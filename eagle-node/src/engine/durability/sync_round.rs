@@ -9,6 +9,9 @@
 //! it in the logs of its shards. So a reply that promises a sync waits for the unstable
 //! transactions before it, and for those that these follow on other shards.
 //!
+//! The same goes for any write, and those that other shards had made visible before it
+//! (`engine::durability::batch_order`).
+//!
 //! Each shard publishes the end of its part before any shard commits
 //! ([`crate::shared::sync_positions`]). So the positions that a core reads at the start of a round
 //! include all those transactions. The same goes for what its direct transactions have read or
@@ -72,6 +75,8 @@ pub(crate) fn has_work(engine: &ShardEngine) -> bool {
 pub(crate) fn end_turn(engine: &mut ShardEngine) -> bool {
     let had_failed = engine.gate.has_failed();
     if engine.cores > 1 && !engine.shard.config().is_memory_only {
+        // A round that begins now then covers the writes of this turn.
+        engine.end_batch();
         report_syncs(engine);
         if !engine.gate.has_failed() {
             advance(engine);

@@ -11,7 +11,9 @@
 //!
 //! - before the first invalid record;
 //! - before that record's atomic group, in whichever extent the group started;
-//! - before a transaction that clients may have seen and that is not complete on all shards.
+//! - before that record's batch, whose mark it has hidden ([`crate::WrittenBatches`]);
+//! - before a transaction that clients may have seen and that is not complete on all shards;
+//! - before a batch that depends on one that another shard lacks.
 //!
 //! The earlier writes of an incomplete transaction are also discarded. Invalid data that was
 //! durable is damage, and does not end the log.
@@ -20,14 +22,15 @@ use super::headers::ExtentHeaders;
 use super::reader::{ExtentEnd, ExtentReader, ReadStep};
 use super::{Log, PlannedRead, RecoveryScan, parse_sync_marker};
 use crate::extent::ExtentId;
-use crate::layout::{ExtentHeader, ExtentKind, SEAL_BYTES};
+use crate::layout::{ExtentHeader, ExtentKind, SEAL_BYTES, meta};
 use crate::log::DamageKind;
 use crate::log::DamagedRange;
 use crate::log::LogState;
+use crate::log::batch_order::{self, BATCH_FORMAT_VERSION};
 use crate::offset::PoolOffset;
-use crate::record::RecordError;
+use crate::record::{Record, RecordError};
 use crate::sync::SyncPoint;
-use crate::transaction::TransactionMark;
+use crate::transaction::{TransactionId, TransactionMark, TransactionStep};
 use std::collections::HashMap;
 use std::ops::Range;
 
@@ -70,6 +73,23 @@ struct FoundMark {
     group_start: TailPosition,
 }
 
+impl FoundMark {
+    /// Adds a step that is in no group to marks that are in log order.
+    fn insert(marks: &mut Vec<Self>, id: TransactionId, step: TransactionStep, at: TailPosition) {
+        let index = marks.iter().rposition(|found| found.at < at).map_or(0, |last| last + 1);
+        marks.insert(index, Self { mark: TransactionMark { id, step }, at, group_start: at });
+    }
+
+    fn insert_damage(marks: &mut Vec<Self>, at: TailPosition) {
+        let id = TransactionId { epoch: 0, coordinator: 0, number: 0 };
+        Self::insert(marks, id, TransactionStep::Damage, at);
+    }
+
+    fn is_damage(&self) -> bool {
+        self.mark.step == TransactionStep::Damage
+    }
+}
+
 /// The result of surveying one extent.
 #[derive(Debug, Default)]
 struct ExtentSurvey {
@@ -80,7 +100,7 @@ struct ExtentSurvey {
     is_sealed: bool,
     /// The last sync marker.
     sync_marker: Option<SyncPoint>,
-    /// The start of the group that is still open at its end.
+    /// The start of the group or batch that is still open at its end.
     open_group: Option<TailPosition>,
 }
 
@@ -91,8 +111,7 @@ struct LogEnd {
     truncate_at: Option<TailPosition>,
     /// Appended extents from this index on are dropped.
     dropped_from: usize,
-    /// It ends before a transaction that clients may have seen, so the following data may have been
-    /// durable.
+    /// It ends because another shard lacks something, so the following data may have been durable.
     is_set_by_verdict: bool,
 }
 
@@ -150,7 +169,7 @@ impl RecoveryScan {
     }
 
     pub(super) fn has_transaction_marks(&self) -> bool {
-        self.tail_survey.as_ref().is_some_and(|tail| !tail.marks.is_empty())
+        self.tail_survey.as_ref().is_some_and(|tail| !tail.marks.iter().all(FoundMark::is_damage))
     }
 
     /// Whether a record belongs to an incomplete transaction.
@@ -209,13 +228,35 @@ impl Log {
             }
         }
         let end = self.find_end(&tail, scan);
-        // Transactions of lower epochs are durable on all shards, and need no decision.
-        let stable_epoch = self.recorded_stable_epoch();
-        let is_before_end = |found: &FoundMark| end.is_none_or(|end| end.is_after(found.at));
-        tail.marks.retain(|found| found.mark.id.epoch >= stable_epoch && is_before_end(found));
         tail.end = end;
         self.check_headerless(&tail.headers, tail.sync_marker, scan);
+        self.select_marks(&mut tail, !scan.report.damage.is_empty());
         tail
+    }
+
+    /// Keeps the marks that need a decision, and adds those for damage that the survey has not
+    /// passed. With `has_lost_extent`, it is unknown what that has taken.
+    fn select_marks(&self, tail: &mut TailSurvey, has_lost_extent: bool) {
+        // Transactions of lower epochs are durable on all shards.
+        let (stable_epoch, end) = (self.recorded_stable_epoch(), tail.end);
+        let is_before_end = |found: &FoundMark| end.is_none_or(|end| end.is_after(found.at));
+        tail.marks.retain(|found| {
+            found.is_damage() || found.mark.id.epoch >= stable_epoch && is_before_end(found)
+        });
+        for (at, (id, header)) in tail.ordered_extents.iter().enumerate() {
+            if let Some(survey) = tail.surveys.get(id).filter(|_| !is_compacted(header))
+                && !survey.is_sealed
+                && tail.durable_bytes(header).is_none_or(|durable| durable > survey.bytes)
+            {
+                FoundMark::insert_damage(&mut tail.marks, (at, survey.bytes));
+            }
+        }
+        if has_lost_extent {
+            FoundMark::insert_damage(&mut tail.marks, (tail.ordered_extents.len(), 0));
+        }
+        if self.required_format_version().is_none_or(|version| version < BATCH_FORMAT_VERSION) {
+            tail.marks.retain(|found| !found.is_damage());
+        }
     }
 
     /// The rest of an extent, if its survey has ended at an unreadable page. Unlike a torn write,
@@ -268,6 +309,9 @@ impl Log {
         let mut reader = ExtentReader::new(self, id, Some(durable_bytes), None)
             .skip_checkpointed(checkpointed.0, checkpointed.1);
         let mut survey = ExtentSurvey { bytes: checkpointed.0, ..ExtentSurvey::default() };
+        // Where the log ends without the open batch.
+        let mut batch = None;
+        let is_appended = self.extents.get(id).kind != ExtentKind::Compacted;
         loop {
             match reader.read_next(self) {
                 ReadStep::Record { offset, version } => {
@@ -276,8 +320,11 @@ impl Log {
                     scan.collection_id_max =
                         scan.collection_id_max.max(record.id().map_or(0, |id| id.raw()));
                     let group_start = *group.get_or_insert((at, survey.bytes));
-                    if let Some(mark) = TransactionMark::from_record(record) {
-                        marks.push(FoundMark { mark, at: (at, survey.bytes), group_start });
+                    if record.starts_batch() {
+                        batch = Some(group_start);
+                    }
+                    if is_appended && record.is_internal() {
+                        add_marks(record, ((at, survey.bytes), group_start), &mut batch, marks);
                     }
                     survey.bytes += record.stored_bytes() as u64;
                     if !record.has_more_in_group() {
@@ -285,10 +332,15 @@ impl Log {
                     }
                     survey.sync_marker = parse_sync_marker(record).or(survey.sync_marker);
                 }
-                ReadStep::Gap { .. } => (survey.bytes, *group) = (reader.used_bytes(), None),
+                ReadStep::Gap { .. } => {
+                    if is_appended {
+                        FoundMark::insert_damage(marks, (at, survey.bytes));
+                    }
+                    (survey.bytes, *group, batch) = (reader.used_bytes(), None, None);
+                }
                 ReadStep::ExtentEnd(end) => {
                     survey.is_sealed = end == ExtentEnd::Sealed;
-                    survey.open_group = *group;
+                    survey.open_group = batch.filter(|_| !survey.is_sealed).or(*group);
                     if !survey.is_sealed {
                         // A sync marker after invalid records shows that they were durable.
                         let rest = self.extents.records_start(id) + reader.used_bytes()
@@ -409,7 +461,7 @@ impl Log {
             }
         }
         scan.report.dropped.splice(..0, dropped.into_iter().filter(|range| !range.is_empty()));
-        if let Some(first) = tail.marks.first() {
+        if let Some(first) = tail.marks.iter().find(|found| !found.is_damage()) {
             let epoch = tail.marks.iter().map(|found| found.mark.id.epoch).max();
             let (_, header) = &tail.ordered_extents[first.group_start.0];
             self.add_recovered_unstable(header.sequence, epoch.unwrap_or_default());
@@ -459,6 +511,27 @@ impl Log {
             start + first..start + end
         };
         (from.0..=to.0).map(bytes_of).filter(|range| !range.is_empty()).collect()
+    }
+}
+
+/// Adds the marks for an internal record. `batch` is the start of the open batch.
+fn add_marks(
+    record: Record<'_>,
+    (at, group_start): (TailPosition, TailPosition),
+    batch: &mut Option<TailPosition>,
+    marks: &mut Vec<FoundMark>,
+) {
+    if let Some(mark) = TransactionMark::from_record(record) {
+        marks.push(FoundMark { mark, at, group_start });
+    } else if let Some((id, dependencies)) = batch_order::parse_mark(record) {
+        if let Some(start) = batch.take().filter(|_| !dependencies.is_empty()) {
+            FoundMark::insert(marks, id, TransactionStep::BatchStart(dependencies), start);
+        }
+        FoundMark::insert(marks, id, TransactionStep::BatchEnd, at);
+    } else if record.is_meta() && record.tag() == meta::FILLER {
+        // An earlier recovery has accepted the damage, and this one must decide alike.
+        *batch = None;
+        FoundMark::insert_damage(marks, at);
     }
 }
 

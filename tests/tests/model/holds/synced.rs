@@ -16,9 +16,7 @@ use eagle_tests::{
 };
 use fastrand::Rng;
 
-use super::{
-    ConnHandle, PAUSE, direct_count, holding, keys_by_core, params, received, request_all, send,
-};
+use super::{ConnHandle, PAUSE, direct_count, holding, keys_by_core, params, received, send};
 
 const INCREMENT_BOTH: &str = "return {redis.call('INCR', KEYS[1]), redis.call('INCR', KEYS[2])}";
 const READ_AND_INCREMENT: &str = "return {redis.call('GET', ARGV[1]), redis.call('INCR', ARGV[2])}";
@@ -208,10 +206,10 @@ fn transactions_on_the_same_keys_share_their_syncs() {
 #[test]
 fn a_failed_sync_ends_the_waits_of_other_cores() {
     // The client's core has written a part that the next start may roll back, so it stops writing.
-    // The third shard has not, and continues.
+    // A later write to the third shard would be rolled back with it, and gets no reply either.
     let mut sim = holding(SimNode::with_stages(params(1), always()));
     let ([a, b, c], [_, _, other]) = (keys_by_core(&sim, "k"), keys_by_core(&sim, "other"));
-    let [writer, later, unaffected] = [0, 0, 0].map(|core| sim.connect(core));
+    let [writer, later, third] = [0, 0, 0].map(|core| sim.connect(core));
     sim.run_until(200, |_| false);
     sim.syncs_stalled[1] = true;
     send(&mut sim, writer, &[&["MSET", &a, "1", &b, "1"]]);
@@ -222,6 +220,7 @@ fn a_failed_sync_ends_the_waits_of_other_cores() {
     let reply = sim.request(later, &["SET", &a, "2"]);
     assert!(matches!(&reply, RespValue::Error(line) if line.starts_with(b"MISCONF")), "{reply:?}");
     let both: &[&[&str]] = &[&["MULTI"], &["INCR", &c], &["INCR", &other], &["EXEC"]];
-    let reply = request_all(&mut sim, unaffected, both);
-    assert_eq!(reply, RespValue::Array(vec![RespValue::Integer(1); 2]));
+    send(&mut sim, third, both);
+    assert!(sim.run_until(500, |sim| sim.connection(third).closed));
+    assert!(!received(&sim, third).contains(":1"));
 }

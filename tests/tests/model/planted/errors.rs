@@ -147,8 +147,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "transactions after a start have the names of transactions before it",
         file: "eagle-node/src/engine/durability/recovery.rs",
-        original: "self.shared.epochs.raise_epoch(epochs.max().unwrap_or_default()\
-                   .max(stable_epoch) + 1);",
+        original: "self.shared.epochs.raise_epoch(decision.epoch_max + 1);",
         mutated: "",
         found_by: CRASHES,
     },
@@ -162,18 +161,15 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "recovery forgets Commits",
         file: "eagle-shard/src/persistence/recovery.rs",
-        original: "marker.step == TransactionStep::Commit
-                    && !transactions.is_complete(marker.id, &ends)",
+        original: "!transactions.is_complete(marker.id, &ends)",
         mutated: "false",
         found_by: CRASHES,
     },
     SourceMutation {
         name: "recovery takes back only the last piece of a transaction",
         file: "eagle-shard/src/persistence/recovery.rs",
-        original: "markers[*at].step != TransactionStep::Commit
-                && !transactions.is_complete(markers[*at].id, &ends)",
-        mutated: "matches!(markers[*at].step, TransactionStep::Prepare(_))
-                   && !transactions.is_complete(markers[*at].id, &ends)",
+        original: "markers[*at].step.ends_piece()",
+        mutated: "matches!(markers[*at].step, TransactionStep::Prepare(_))",
         found_by: CRASHES,
     },
     SourceMutation {

@@ -89,6 +89,8 @@ fn a_script_that_cannot_write_does_not_wait_for_a_full_disk() {
     conn.run_pipeline(["MULTI", "PING"]);
     conn.call(&["EVAL", "return redis.call('get', 'b')", "0"]);
     assert!(matches!(conn.call(&["EXEC"]), RespValue::Array(_)));
+    // A sync would have to include the earlier write.
+    assert_eq!(conn.call(&["CLIENT", "DURABILITY", "everysec"]), ok());
     assert_eq!(conn.call(&["SET", "a", "1"]), ok());
 }
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use eagle_node::release::FeatureVersion;
-use eagle_pmem::PoolFile;
+use eagle_pmem::{BATCH_FORMAT_VERSION, PoolFile};
 use eagle_tests::{
     process::{ServerProcess, eagledb_path, run_eagledb},
     raw_client::RawClient,
@@ -141,6 +141,20 @@ fn a_group_agrees_on_its_version_once_all_nodes_respond() {
 }
 
 #[test]
+fn shards_order_their_writes_only_with_the_newest_version() {
+    // The previous release cannot read the marks.
+    for version in [previous_version(), NEWEST] {
+        let dir = new_dir(Some(version));
+        let mut server = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2"]);
+        RawClient::connect(server.address()).run_pipeline(["SET a 1", "SET b 1"]);
+        server.signal("TERM");
+        server.wait(TIMEOUT).expect("it stops");
+        let pool = PoolFile::open_read_only(&dir.path().join("shard-00.pool")).expect("a pool");
+        assert_eq!(pool.superblock().version == BATCH_FORMAT_VERSION, version == NEWEST);
+    }
+}
+
+#[test]
 fn files_have_the_formats_of_the_feature_version() {
     // After each write command has succeeded. This fails if a newer format is written too early.
     for version in [FeatureVersion::FIRST, previous_version(), NEWEST] {
@@ -160,7 +174,8 @@ fn files_have_the_formats_of_the_feature_version() {
         server.wait(TIMEOUT).expect("it stops");
 
         let pool = PoolFile::open_read_only(&dir.path().join("shard-00.pool")).expect("a pool");
-        assert_eq!(pool.superblock().version, formats.pool);
+        // A single shard needs no batch marks.
+        assert_eq!(pool.superblock().version, formats.pool.min(BATCH_FORMAT_VERSION - 1));
         let indexes = fs::read(dir.path().join("shard-00.search")).expect("saved indexes");
         let header = format!("eagle search indexes {}, 0.1.0", formats.indexes);
         assert!(memchr::memmem::find(&indexes, header.as_bytes()).is_some());
