@@ -37,7 +37,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         "function|delete",
         NodeHandler::AllCores { begin: delete, per_core: reload_libraries, merge: merge_ok },
     ),
-    ("function|dump", NodeHandler::Local(dump)),
+    ("function|dump", reading(dump)),
     (
         "function|flush",
         NodeHandler::AllCores { begin: flush, per_core: reload_libraries, merge: merge_ok },
@@ -47,7 +47,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         "function|kill",
         NodeHandler::AllCores { begin: begin_fan_out, per_core: kill_each, merge: kill_merge },
     ),
-    ("function|list", NodeHandler::Local(list)),
+    ("function|list", reading(list)),
     (
         "function|load",
         NodeHandler::AllCores { begin: load, per_core: reload_libraries, merge: load_merge },
@@ -61,6 +61,17 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         NodeHandler::AllCores { begin: begin_fan_out, per_core: stats_each, merge: stats },
     ),
 ];
+
+/// The handler of a command that shows the libraries. It replies from the client's core.
+const fn reading(
+    begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
+) -> NodeHandler {
+    NodeHandler::AllCores {
+        begin,
+        per_core: |core, _| CoreReport { core: core.id(), payload: ReportPayload::Done },
+        merge: merge_ok,
+    }
+}
 
 const HELP: &[&str] = &[
     "LOAD [REPLACE] <FUNCTION CODE>",
@@ -170,12 +181,23 @@ fn reload_libraries(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn dump(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.reply.bulk(&core.scripts().libraries.dump());
-    Ok(())
+/// Whether a command must lock all keys before it reads the libraries.
+fn waits_for_change(core: &Core, session: &Session) -> bool {
+    !session.keys_are_locked() && core.shared().library_guards.is_changing()
 }
 
-fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn dump(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if waits_for_change(core, call.session) {
+        return Ok(StartOutcome::LockAllAndRestart);
+    }
+    call.reply.bulk(&core.scripts().libraries.dump());
+    Ok(StartOutcome::Replied)
+}
+
+fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if waits_for_change(core, call.session) {
+        return Ok(StartOutcome::LockAllAndRestart);
+    }
     let (mut pattern, mut has_code) = (None, false);
     let mut args = call.args.iter().skip(2);
     while let Some(arg) = args.next() {
@@ -187,7 +209,7 @@ fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         } else {
             let line = [b"ERR Unknown argument ", arg].concat();
             call.reply.error_bytes(&line);
-            return Ok(());
+            return Ok(StartOutcome::Replied);
         }
     }
     let is_match = |library: &&std::sync::Arc<FunctionLibrary>| {
@@ -201,7 +223,7 @@ fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     for library in matching {
         describe_library(library, has_code, &mut call.reply);
     }
-    Ok(())
+    Ok(StartOutcome::Replied)
 }
 
 fn describe_library(library: &FunctionLibrary, has_code: bool, reply: &mut Reply<'_>) {

@@ -20,7 +20,13 @@ impl LibraryGuards {
     /// Pins the libraries, unless they are about to change.
     pub(crate) fn try_pin(&self, core: CoreId) -> Option<PinGuard> {
         let pin = self.pins.pin(core);
-        (!self.changes.has_pins()).then_some(pin)
+        (!self.is_changing()).then_some(pin)
+    }
+
+    /// Whether a change is announced. The cores may then have different libraries, or those from
+    /// the middle of a transaction, so only a command that has locked all keys may show them.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.changes.has_pins()
     }
 
     /// Prevents new pins.

@@ -263,3 +263,29 @@ fn a_script_that_restarts_has_the_present_permissions() {
     admin.call(&["ECHO", "end"]);
     assert!(error(&user.reply().expect("a reply")).contains("key"));
 }
+
+#[test]
+fn no_client_sees_the_libraries_from_the_middle_of_a_transaction() {
+    // The transaction deletes the library, and loads it again after a script that awaits a command.
+    const AWAIT_ECHO: &str = "redis.log(redis.LOG_WARNING, 'it is deleted') \
+        repeat until redis.call('INFO', 'commandstats'):find('cmdstat_echo')";
+    let node = ServerProcess::eagledb(&["--shards", "4"]);
+    let [mut admin, mut other] = [(); 2].map(|()| RawClient::connect(node.address()));
+    admin.call(&["FUNCTION", "LOAD", LIBRARY]);
+    let reads: [&[&str]; 3] =
+        [&["FCALL", "add", "1", "n", "0"], &["FUNCTION", "LIST"], &["FUNCTION", "DUMP"]];
+    let before = reads.map(|read| other.call(read));
+    admin.call(&["MULTI"]);
+    admin.call(&["FUNCTION", "DELETE", "lib"]);
+    admin.call(&["EVAL", AWAIT_ECHO, "0"]);
+    admin.call(&["FUNCTION", "LOAD", LIBRARY]);
+    admin.send(&[b"EXEC"]);
+    assert!(node.wait_for_log("it is deleted"));
+    let readers = reads.map(|read| {
+        let mut reader = RawClient::connect(node.address());
+        reader.send(&Vec::from_iter(read.iter().map(|arg| arg.as_bytes())));
+        reader
+    });
+    other.call(&["ECHO", "continue"]);
+    assert_eq!(readers.map(|mut reader| reader.reply().expect("a reply")), before);
+}

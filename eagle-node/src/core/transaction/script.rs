@@ -301,9 +301,25 @@ impl Core {
         if !may_ship && waits_for_replies(session) || self.waits_for_script_memory(session, now) {
             return DispatchFlow::Wait;
         }
-        let script = match self.prepare_script(session, source, is_read_only, args) {
-            Ok(prepared) => prepared,
-            Err(error) => {
+        let prepared = self.prepare_script(session, source, is_read_only, args);
+        let state_error = prepared
+            .as_ref()
+            .ok()
+            .and_then(|it| self.script_start_error(session, it.declared_flags));
+        if (prepared.is_err() || state_error.is_some()) && !session.keys_are_locked() {
+            // An earlier command may wait for a change that makes this one valid.
+            if waits_for_replies(session) {
+                return DispatchFlow::Wait;
+            }
+            if source == ScriptSource::Function && self.shared.library_guards.is_changing() {
+                let access = (KeyScope::All, !is_read_only);
+                return self.run_as_transaction(session, row, args, access, now);
+            }
+        }
+        let script = match (prepared, state_error) {
+            (Ok(script), None) => script,
+            (Ok(_), Some(line)) => return session.reply_error(line),
+            (Err(error), _) => {
                 // As in Redis, `MONITOR` still shows it.
                 if self.metrics.monitor.has_monitors() {
                     self.metrics.monitor.feed_script(session, args, now);
@@ -311,9 +327,6 @@ impl Core {
                 return session.reply_error(&*error);
             }
         };
-        if let Some(line) = self.script_start_error(session, script.declared_flags) {
-            return session.reply_error(line);
-        }
         if session.keys_are_locked() {
             let scope =
                 session.transaction.as_deref().map_or(KeyScope::All, |it| it.contents.scope);
