@@ -31,7 +31,7 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 /// would share the time of that turn.
 fn time(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let unix_us = core.shared().wall_clock.map_or(call.now.unix_us(), |read| read());
-    let unix_us = call.session.time_reply(unix_us, call.now);
+    let unix_us = call.session.time_reply(unix_us);
     call.reply.array(2);
     call.reply.bulk_integer((unix_us / 1_000_000) as i64);
     call.reply.bulk_integer((unix_us % 1_000_000) as i64);

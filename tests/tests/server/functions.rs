@@ -20,6 +20,7 @@ fn endless(body: &str) -> String {
 }
 
 /// Lua code that logs its first argument, and then runs until the test advances the clock.
+/// It only notices that once it is busy.
 const AWAIT_CLOCK: &str = "local second = redis.call('TIME')[1] \
                            redis.log(redis.LOG_WARNING, ARGV[1]) \
                            while redis.call('TIME')[1] == second do end";
@@ -202,8 +203,8 @@ fn no_key_expires_while_a_script_runs() {
     );
     for pool in ["file", "none"] {
         let clock = TestClock::new();
-        let node =
-            ServerProcess::eagledb_with(&clock.variables(), &["--shards", "2", "--pool", pool]);
+        let flags = ["--shards", "2", "--pool", pool, "--busy-reply-threshold", "1"];
+        let node = ServerProcess::eagledb_with(&clock.variables(), &flags);
         let mut conn = RawClient::connect(node.address());
         for key in ["a", "b", "c", "d"] {
             conn.call(&["SET", key, "v", "PX", "100"]);

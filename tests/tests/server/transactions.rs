@@ -111,13 +111,13 @@ fn each_script_has_a_time_of_its_own() {
     // Rate limiters store it as the member of a sorted set. One turn runs many of these scripts.
     const SCRIPT: &str = "local first = table.concat(redis.call('TIME'), '.') \
         redis.call('ZADD', KEYS[1], 0, first) \
+        if ARGV[1] then local start = os.clock() repeat until os.clock() - start > 0.01 end \
         return first == table.concat(redis.call('TIME'), '.')";
     let node = ServerProcess::eagledb(&["--shards", "4"]);
     let mut conn = RawClient::connect(node.address());
     let request = format!("EVAL \"{SCRIPT}\" 1 times\r\n");
     conn.write(request.repeat(100).as_bytes()).expect("it reads");
-    // It advances within a script only if that is interrupted.
-    let kept = (0..100).filter(|_| conn.reply().expect("a reply") == RespValue::Integer(1)).count();
-    assert!(kept > 50, "{kept}");
+    (0..100).for_each(|_| assert_eq!(conn.reply().expect("a reply"), RespValue::Integer(1)));
     assert_eq!(conn.call(&["ZCARD", "times"]), RespValue::Integer(100));
+    assert_eq!(conn.call(&["EVAL", SCRIPT, "1", "times", "several turns"]), RespValue::Integer(1));
 }

@@ -116,8 +116,8 @@ pub(crate) struct MultiState {
     is_asking: bool,
     /// When it started running, if it has.
     transaction_time: Option<UnixMs>,
-    /// The turn of its last `TIME` in monotonic microseconds, and what that has replied.
-    time_reply: Option<(u64, u64)>,
+    /// What `TIME` has replied to it, in microseconds.
+    time_reply: Option<u64>,
     /// Measures `EXEC`, starting when the keys are locked.
     timer: Option<CallTimer>,
     /// The server was a primary when it started running.

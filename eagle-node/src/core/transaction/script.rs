@@ -104,8 +104,8 @@ pub struct ScriptRun {
     pub(crate) start_us: u64,
     /// When it started, by the wall clock.
     pub(crate) start_unix_ms: UnixMs,
-    /// The turn of its last `TIME` in monotonic microseconds, and what that has replied.
-    pub(super) time_reply: Option<(u64, u64)>,
+    /// What `TIME` has replied to it, in microseconds.
+    pub(super) time_reply: Option<u64>,
     /// The server was a primary when it started.
     pub(crate) started_on_primary: bool,
     /// Slots were frozen for a migration when it started.

@@ -310,8 +310,8 @@ fn a_lease_that_lapses_leaves_no_script_half_done() {
     // The other nodes stop while the script runs. It has not declared its keys, so each call
     // checks their slot.
     const SCRIPT: &str = "redis.call('set', '{key}begun', 1) \
-        local due = redis.call('time')[1] + 3 \
-        while redis.call('time')[1] + 0 < due do redis.call('exists', '{key}begun') end \
+        local due = os.clock() + 3 \
+        while os.clock() < due do redis.call('exists', '{key}begun') end \
         redis.call('set', '{key}done', 1)";
     let cluster = start_group(2, &[]);
     cluster.nodes[0].set_node_timeout(TIMEOUT_MS_MIN);

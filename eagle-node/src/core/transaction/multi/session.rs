@@ -144,18 +144,20 @@ impl Session {
         }
     }
 
-    /// Chooses the reply of `TIME`. `unix_us` is what the clock shows. A transaction or script gets
-    /// one reply throughout a turn. The next turn gives a new one, so a script can wait for a time.
-    pub(crate) fn time_reply(&mut self, unix_us: u64, now: TurnTime) -> u64 {
-        let last = match (&mut self.transaction, &mut self.script) {
+    /// Chooses the reply of `TIME`. `unix_us` is what the clock shows. A transaction or script
+    /// keeps its first reply. As in Redis, the time advances again once a script is busy, so that
+    /// one which waits for a time ends.
+    pub(crate) fn time_reply(&mut self, unix_us: u64) -> u64 {
+        let is_busy = self.script.as_ref().is_some_and(|script| script.busy_guard.is_some());
+        let kept = match (&mut self.transaction, &mut self.script) {
             (Some(transaction), _) if !transaction.contents.is_single_command() => {
                 &mut transaction.time_reply
             }
             (_, Some(script)) => &mut script.time_reply,
             _ => return unix_us,
         };
-        last.take_if(|(turn_us, _)| *turn_us != now.mono_us);
-        last.get_or_insert((now.mono_us, unix_us)).1
+        kept.take_if(|_| is_busy);
+        *kept.get_or_insert(unix_us)
     }
 
     /// Suppresses the reply after that of `EXEC`, if a transaction is running.
