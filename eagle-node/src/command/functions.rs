@@ -16,6 +16,7 @@ use eagle_shard::{
 };
 
 use crate::{
+    acl::NODE_USER,
     core::{
         Core,
         call::{
@@ -27,7 +28,9 @@ use crate::{
         rpc::report::{CoreReport, ReportPayload},
         transaction::script_cache::{BUSY_SCRIPT, RunningScript, ScriptSource},
     },
-    script::library::{FunctionLibrary, LibraryChange, RestorePolicy, parse_library_name},
+    script::library::{
+        FunctionLibrary, LibraryChange, LibraryOrigin, RestorePolicy, parse_library_name,
+    },
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -114,6 +117,7 @@ fn load(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     Ok(begin_change(call.session, || LibraryChange::Load {
         source: call.args[last].to_vec(),
         replaces,
+        origin: origin_of(call.session),
     }))
 }
 
@@ -157,7 +161,16 @@ fn restore(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
     Ok(begin_change(call.session, || LibraryChange::Restore {
         payload: call.args[2].to_vec(),
         policy,
+        origin: origin_of(call.session),
     }))
+}
+
+/// Another node of the cluster sends its libraries with its slots.
+fn origin_of(session: &Session) -> LibraryOrigin {
+    match session.options.source.is_replayed() || session.user.name() == NODE_USER {
+        true => LibraryOrigin::Stored,
+        false => LibraryOrigin::Client,
+    }
 }
 
 /// Changes and persists the libraries in a background job; all cores then reload them.

@@ -10,7 +10,7 @@ use super::pools::{file_error, on_file};
 use crate::{
     file_ops,
     os::start_error::StartError,
-    script::library::{LibraryChange, LibrarySet, RestorePolicy},
+    script::library::{LibraryChange, LibraryOrigin, LibrarySet, RestorePolicy},
     shared::SharedState,
 };
 
@@ -66,7 +66,9 @@ pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartErro
 /// The libraries in a directory, if it has the file.
 pub(super) fn read(dir: &Path) -> Result<Option<LibrarySet>, StartError> {
     let path = dir.join(FILE_NAME);
-    let restore = |payload: Vec<u8>| LibrarySet::default().restore(&payload, RestorePolicy::Flush);
+    let restore = |payload: Vec<u8>| {
+        LibrarySet::default().restore(&payload, RestorePolicy::Flush, LibraryOrigin::Stored)
+    };
     let libraries = on_file(&path, file_ops::read)?.map(restore).transpose();
     libraries.map_err(|reason| file_error(&path, &io::Error::other(reason)))
 }

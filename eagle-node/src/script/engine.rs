@@ -31,7 +31,7 @@ use mlua::{Error, Function, Lua, RegistryKey, Table, Value, chunk::ChunkMode, ff
 
 use super::{
     EngineError, LibraryError, ReplyErrors, ScriptStep, errors, json,
-    library::{FunctionLibrary, LibraryFunction},
+    library::{FunctionLibrary, LibraryFunction, LibraryOrigin},
     reply,
     stack::{
         LuaStack, StackIndex,
@@ -54,7 +54,7 @@ const STACK_BYTES: usize = 64 << 20;
 const TIME_SLICE_NS: u64 = 500_000;
 /// The maximum compiled scripts that an interpreter caches.
 const COMPILED_MAX: usize = 1000;
-/// How long a library's source may run while it is loaded, as in Redis.
+/// How long the source of a client's library may run while it is loaded, as in Redis.
 const LOAD_MAX_NS: u64 = 500_000_000;
 
 /// The values that stay on the Lua stack, above [`reply::FIELD_NAMES`]: the error handler, the
@@ -393,11 +393,15 @@ impl ScriptEngine {
     pub fn load_library_functions(
         &mut self,
         source: &[u8],
+        origin: LibraryOrigin,
     ) -> Result<Vec<LibraryFunction>, LibraryError> {
         compile(self.lua(), self.state(), source, "@user_function")
             .map_err(LibraryError::Compile)?;
         self.start(LuaTask::Library(source.into())).map_err(LibraryError::Start)?;
-        let until_ns = (self.state().clock)() + LOAD_MAX_NS;
+        let until_ns = match origin {
+            LibraryOrigin::Client => (self.state().clock)() + LOAD_MAX_NS,
+            LibraryOrigin::Stored => u64::MAX,
+        };
         let step = loop {
             self.begin_time_slice();
             match self.resume_script(None) {

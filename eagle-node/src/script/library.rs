@@ -65,6 +65,15 @@ pub enum RestorePolicy {
     Flush,
 }
 
+/// Where the source of a library comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LibraryOrigin {
+    /// It is new, so its time to load is limited.
+    Client,
+    /// A server has accepted it. It must load however slow this host is.
+    Stored,
+}
+
 /// A change to the libraries that a client requests.
 #[derive(Clone, Debug)]
 pub enum LibraryChange {
@@ -74,6 +83,8 @@ pub enum LibraryChange {
         source: Vec<u8>,
         /// It replaces a library with the same name.
         replaces: bool,
+        /// Where it comes from.
+        origin: LibraryOrigin,
     },
     /// Delete a library.
     Delete {
@@ -88,6 +99,8 @@ pub enum LibraryChange {
         payload: Vec<u8>,
         /// How existing libraries are treated.
         policy: RestorePolicy,
+        /// Where it comes from.
+        origin: LibraryOrigin,
     },
 }
 
@@ -98,10 +111,14 @@ impl LibrarySet {
     /// The message of the [`LibraryError`].
     pub fn apply_change(&self, change: &LibraryChange) -> Result<Self, String> {
         let changed = match change {
-            LibraryChange::Load { source, replaces } => self.with_library(source, *replaces),
+            LibraryChange::Load { source, replaces, origin } => {
+                self.with_library(source, *replaces, *origin)
+            }
             LibraryChange::Delete { name } => self.without_library(name),
             LibraryChange::Flush => Ok(Self::default()),
-            LibraryChange::Restore { payload, policy } => self.restore(payload, *policy),
+            LibraryChange::Restore { payload, policy, origin } => {
+                self.restore(payload, *policy, *origin)
+            }
         };
         changed.map_err(|error| error.to_string())
     }
@@ -126,12 +143,17 @@ impl LibrarySet {
     ///
     /// # Errors
     /// The source is invalid, or the name of the library or of a function is taken.
-    pub fn with_library(&self, source: &[u8], replaces: bool) -> Result<Self, LibraryError> {
+    pub fn with_library(
+        &self,
+        source: &[u8],
+        replaces: bool,
+        origin: LibraryOrigin,
+    ) -> Result<Self, LibraryError> {
         let name = parse_library_name(source)?;
         if self.all.contains_key(&name) && !replaces {
             return Err(LibraryError::LibraryExists(name));
         }
-        let functions = ScriptEngine::default().load_library_functions(source)?;
+        let functions = ScriptEngine::default().load_library_functions(source, origin)?;
         if functions.is_empty() {
             return Err(LibraryError::NoFunctions);
         }
@@ -178,11 +200,16 @@ impl LibrarySet {
     ///
     /// # Errors
     /// The payload is invalid, or the name of a library or of a function is taken.
-    pub fn restore(&self, payload: &[u8], policy: RestorePolicy) -> Result<Self, LibraryError> {
+    pub fn restore(
+        &self,
+        payload: &[u8],
+        policy: RestorePolicy,
+        origin: LibraryOrigin,
+    ) -> Result<Self, LibraryError> {
         let sources = rdb::load_functions(payload).map_err(LibraryError::Payload)?;
         let mut new = Self::default();
         for source in &sources {
-            new = new.with_library(source, false)?;
+            new = new.with_library(source, false, origin)?;
         }
         let mut joined =
             if policy == RestorePolicy::Flush { Self::default() } else { self.clone() };

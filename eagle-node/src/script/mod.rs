@@ -84,6 +84,8 @@ pub fn sha1_hex(text: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use super::*;
 
     /// Runs a script whose calls return their argument count. The command `reply` returns its
@@ -271,6 +273,21 @@ mod tests {
             draw("return {math.random(1e9), math.random(1e9)}")
         });
         assert_ne!(first, second);
+    }
+
+    #[test]
+    fn only_a_new_library_has_a_time_limit() {
+        // On this host a second passes between two readings of the clock.
+        static SECONDS: AtomicU64 = AtomicU64::new(1);
+        let source =
+            b"#!lua name=lib\nfor _ = 1, 1e6 do end redis.register_function('f', function() end)";
+        let load = |origin| {
+            ScriptEngine::new(|| SECONDS.fetch_add(1, Ordering::Relaxed) * 1_000_000_000)
+                .load_library_functions(source, origin)
+        };
+        let refusal = load(library::LibraryOrigin::Client).unwrap_err().to_string();
+        assert!(refusal.ends_with("FUNCTION LOAD timeout"), "{refusal}");
+        assert_eq!(load(library::LibraryOrigin::Stored).unwrap().len(), 1);
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::{
     config::Config,
     core::metrics::prefixes::{PrefixRow, PrefixTable, PrefixUsage},
     import::refused::refusals,
-    script::library::LibrarySet,
+    script::library::{LibraryOrigin, LibrarySet},
 };
 
 #[derive(Subcommand)]
@@ -207,7 +207,8 @@ fn record_refusals(item: &RdbItem, database: u64, report: &mut SnapshotReport) {
     }
     match item {
         RdbItem::Library(code) => {
-            let error = LibrarySet::default().with_library(code, false).err();
+            let error =
+                LibrarySet::default().with_library(code, false, LibraryOrigin::Stored).err();
             descriptions.extend(error.map(|error| format!("a function library: {error}")));
         }
         RdbItem::Key(key) => {

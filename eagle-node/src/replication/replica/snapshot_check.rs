@@ -26,7 +26,7 @@ use crate::{
         rdb_reader::{self, FileRange, RdbItemSink},
         refused::RefusedData,
     },
-    script::library::LibrarySet,
+    script::library::{LibraryOrigin, LibrarySet},
     shared::{loading::reader_count, replication::primary_link::SyncKind},
     table,
 };
@@ -196,7 +196,9 @@ impl RdbItemSink for RdbVerifier<'_> {
                 Ok(())
             }
             RdbItem::Library(code) => {
-                let loaded = LibrarySet::default().with_library(&code, false).map(drop);
+                let loaded = LibrarySet::default()
+                    .with_library(&code, false, LibraryOrigin::Stored)
+                    .map(drop);
                 loaded.map_err(|error| LinkError::InvalidLibrary { reason: error.to_string() })
             }
             RdbItem::Key(key) => match &key.value {
