@@ -280,6 +280,21 @@ mod tests {
     }
 
     #[test]
+    fn a_script_in_use_stays_cached_on_all_cores() {
+        // Only one core runs it, while more scripts come and go than a cache holds.
+        let mut fixture = TestNode::new(2, Config::default());
+        let (runner, other) = (fixture.connect(0), fixture.connect(1));
+        let [used, unused] = ["return(-1)", "return(0)"].map(|it| super::sha1_hex(it.as_bytes()));
+        fixture.call(runner, "EVAL return(-1) 0");
+        for number in 0..600 {
+            fixture.call(runner, &format!("EVAL return({number}) 0"));
+            assert_eq!(fixture.call(runner, &format!("EVALSHA {used} 0")), ":-1\r\n");
+        }
+        let cached = fixture.call(other, &format!("SCRIPT EXISTS {used} {unused}"));
+        assert_eq!(cached, "*2\r\n:1\r\n:0\r\n");
+    }
+
+    #[test]
     fn the_busy_error_of_a_function_names_function_kill() {
         // The BUSY error names FUNCTION KILL.
         let mut fixture = TestNode::new(2, Config::default());

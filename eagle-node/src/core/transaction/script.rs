@@ -275,9 +275,13 @@ impl Core {
 
     /// Caches a script, and sends it to the other cores if it is new.
     pub(crate) fn cache_script_on_all_cores(&mut self, source: &[u8]) {
-        if self.ongoing.scripts.name_of(source).is_some() {
-            return;
+        if self.ongoing.scripts.name_of(source).is_none() {
+            self.send_script_to_all_cores(source);
         }
+    }
+
+    #[cold]
+    fn send_script_to_all_cores(&mut self, source: &[u8]) {
         // `false`: it may be evicted, unlike one from `SCRIPT LOAD`.
         self.ongoing.scripts.insert(source, false);
         let own = self.id;
@@ -552,7 +556,7 @@ impl Core {
             let mut name = <[u8; 40]>::try_from(&args[1]).map_err(|_| NO_SCRIPT)?;
             name.make_ascii_lowercase();
             let name = std::str::from_utf8(&name).map_err(|_| NO_SCRIPT)?;
-            return Ok(scripts.use_script(name).ok_or(NO_SCRIPT)?);
+            return Ok(self.use_cached_script(name).ok_or(NO_SCRIPT)?);
         }
         let mut name = scripts.name_of(&args[1]);
         if name.is_none() {
@@ -560,7 +564,16 @@ impl Core {
             self.cache_script_on_all_cores(&args[1]);
             name = self.ongoing.scripts.name_of(&args[1]);
         }
-        Ok(name.and_then(|name| self.ongoing.scripts.use_script(&name)).ok_or(NO_SCRIPT)?)
+        Ok(name.and_then(|name| self.use_cached_script(&name)).ok_or(NO_SCRIPT)?)
+    }
+
+    #[inline]
+    fn use_cached_script(&mut self, name: &str) -> Option<(ScriptJob, Option<ScriptFlags>)> {
+        let (job, declared_flags, needs_renewal) = self.ongoing.scripts.use_script(name)?;
+        if needs_renewal && let ScriptJob::Script { source, .. } = &job {
+            self.send_script_to_all_cores(source);
+        }
+        Some((job, declared_flags))
     }
 
     /// Checks whether a script with these flags may start.

@@ -4,6 +4,9 @@
 //! Every core caches all scripts. A core that gets a new script sends it to the others before it
 //! runs. Scripts that only came from `EVAL` are evicted when there are too many or they are too
 //! large. Those from `SCRIPT LOAD` stay, and further ones are refused when the cache is full.
+//!
+//! A core only sees the uses by its own clients. So while new scripts arrive, it *renews* those
+//! that it runs: it sends them to the others again, long before they would be evicted there.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,6 +36,8 @@ pub(crate) const BUSY_FUNCTION: &str =
 
 /// The maximum `EVAL` scripts that a core caches, as in Redis 7.4.
 const EVAL_SCRIPTS_MAX: usize = 500;
+/// How often a script in use is renewed while all other `EVAL` scripts are replaced.
+const RENEWALS_PER_TURNOVER: u64 = 8;
 /// The maximum idle interpreters that are kept for reuse.
 const IDLE_ENGINES_MAX: usize = 32;
 /// An idle interpreter below the first size is always kept. The second limits their total memory,
@@ -51,6 +56,8 @@ struct CachedScript {
     listed_at: Option<u64>,
     /// The sequence number of its last use.
     last_used: u64,
+    /// [`ScriptCache::added`] when all cores last learned of a use.
+    renewed_at: u64,
 }
 
 /// A core's cached scripts, keyed by SHA-1.
@@ -65,6 +72,8 @@ pub(crate) struct ScriptCache {
     /// that running a script need not.
     eval_lru: BTreeMap<u64, Arc<str>>,
     uses: u64,
+    /// How many scripts have been added.
+    added: u64,
     source_bytes: usize,
     /// The memory of the `SCRIPT LOAD` scripts.
     loaded_bytes: usize,
@@ -170,7 +179,7 @@ impl ScriptCache {
             || self.name_of(source).is_some_and(|name| self.cached[&name].listed_at.is_none())
     }
 
-    /// Caches a script. If it `is_pinned`, it stays until `SCRIPT FLUSH`.
+    /// Caches or renews a script. If it `is_pinned`, it stays until `SCRIPT FLUSH`.
     pub(crate) fn insert(&mut self, source: &[u8], is_pinned: bool) {
         let name = self.name_of(source).unwrap_or_else(|| sha1_hex(source).into());
         let cached = self.cached.entry(name.clone()).or_insert_with(|| {
@@ -181,13 +190,16 @@ impl ScriptCache {
                 key_usage: key_analysis::analyze_script(source, "KEYS"),
                 listed_at: Some(self.uses),
                 last_used: self.uses,
+                renewed_at: 0,
             };
             self.names_by_source.insert(cached.source.clone(), name.clone());
             self.eval_lru.insert(self.uses, name);
-            self.uses += 1;
+            self.added += 1;
             self.source_bytes += source.len();
             cached
         });
+        (cached.last_used, cached.renewed_at) = (self.uses, self.added);
+        self.uses += 1;
         if let Some(listed_at) = cached.listed_at.take_if(|_| is_pinned) {
             self.eval_lru.remove(&listed_at);
             self.loaded_bytes += source.len() + SCRIPT_OVERHEAD_BYTES;
@@ -215,13 +227,19 @@ impl ScriptCache {
         self.eval_lru.len() > if bytes > self.bytes_max { 1 } else { EVAL_SCRIPTS_MAX }
     }
 
-    /// Returns a script with its declared flags, and marks it as recently used.
-    pub(crate) fn use_script(&mut self, name: &str) -> Option<(ScriptJob, Option<ScriptFlags>)> {
+    /// Returns a script with its declared flags, and marks it as recently used. Also returns
+    /// whether it must be renewed.
+    pub(crate) fn use_script(
+        &mut self,
+        name: &str,
+    ) -> Option<(ScriptJob, Option<ScriptFlags>, bool)> {
         let cached = self.cached.get_mut(name)?;
         cached.last_used = self.uses;
         self.uses += 1;
         let job = ScriptJob::Script { source: cached.source.clone(), name: cached.name.clone() };
-        Some((job, cached.declared_flags))
+        let is_aging =
+            (self.added - cached.renewed_at) * RENEWALS_PER_TURNOVER > self.eval_lru.len() as u64;
+        Some((job, cached.declared_flags, is_aging && cached.listed_at.is_some()))
     }
 
     /// Removes all scripts. Running ones continue.
