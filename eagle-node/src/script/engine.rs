@@ -19,7 +19,7 @@ use std::{
     cell::Cell,
     ffi::{CStr, c_int},
     fmt,
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, Weak},
     time::Instant,
 };
 
@@ -30,7 +30,7 @@ use eagle_shard::compact_sort::CompactSort;
 use mlua::{Error, Function, Lua, RegistryKey, Table, Value, chunk::ChunkMode, ffi};
 
 use super::{
-    EngineError, LibraryError, ReplyErrors, ScriptStep, errors, json,
+    EngineError, LibraryError, ReplyErrors, ScriptStep, SharedEngine, errors, json,
     library::{FunctionLibrary, LibraryFunction, LibraryOrigin},
     reply,
     stack::{
@@ -93,6 +93,15 @@ impl ScriptJob {
         name
     }
 
+    /// The interpreter that it needs, if its library has mutable variables.
+    #[inline]
+    pub(crate) fn shared_engine(&self) -> Option<&SharedEngine> {
+        match self {
+            Self::Script { .. } => None,
+            Self::Function { library, .. } => library.shared_engine.as_ref(),
+        }
+    }
+
     /// Whether it is a library function.
     pub(crate) fn is_function(&self) -> bool {
         matches!(self, Self::Function { .. })
@@ -134,15 +143,17 @@ struct TaskRunner {
     load_library: Function,
     /// The loaded libraries, with their function tables. These are stored in the registry, because
     /// there may be more than Lua can hand to Rust as references.
-    loaded: AHashMap<String, (Arc<FunctionLibrary>, RegistryKey)>,
+    loaded: AHashMap<String, (Weak<FunctionLibrary>, RegistryKey)>,
 }
 
-/// A Lua interpreter. Any thread may own it, but only its creator may run scripts in it or drop it.
+/// A Lua interpreter. Any thread may own it, but only its creator may run scripts in it or drop it,
+/// unless it belongs to a [`SharedEngine`].
 pub struct ScriptEngine {
     script_globals: Table,
     compiled: AHashMap<Arc<str>, RegistryKey>,
     fiber: LuaFiber,
     is_running: bool,
+    is_shared: bool,
     /// The work that the coroutine starts when the engine is resumed.
     pending_start: Option<ResumeInput>,
     /// The last field, because the others refer to it until they are dropped.
@@ -170,7 +181,8 @@ impl Drop for ScriptEngine {
     fn drop(&mut self) {
         // A stack that is in use cannot be freed.
         self.stop("ERR the script was ended");
-        if !self.fiber.is_done() {
+        self.fiber.end_visit();
+        if !self.fiber.is_done() && (!self.is_shared || self.is_on_own_thread()) {
             self.fiber.resume(ResumeInput::Exit);
         }
     }
@@ -215,6 +227,7 @@ impl ScriptEngine {
             compiled: AHashMap::new(),
             fiber: LocalFiber::new(fiber),
             is_running: false,
+            is_shared: false,
             pending_start: None,
             interpreter,
         })
@@ -233,6 +246,23 @@ impl ScriptEngine {
     /// Whether this thread has created it.
     pub(crate) fn is_on_own_thread(&self) -> bool {
         self.fiber.is_on_own_thread()
+    }
+
+    /// Lets this thread run the next script.
+    pub(super) fn visit_this_thread(&mut self) {
+        assert!(!self.is_running && self.pending_start.is_none(), "the script has ended");
+        self.is_shared = true;
+        // SAFETY: between scripts, the fiber is suspended in the loop of `fiber_main`, which only
+        // passes values to and from `TaskRunner::run`. That is never inlined. The code before the
+        // loop runs on the creator's thread, as `end_visit` ensures, and the code after it too.
+        unsafe { self.fiber.visit_this_thread() };
+    }
+
+    /// Returns whether other threads can use it next.
+    pub(super) fn end_visit(&mut self) -> bool {
+        assert!(!self.is_running && self.pending_start.is_none(), "the script has ended");
+        self.fiber.end_visit();
+        self.fiber.has_started() && !self.fiber.is_done()
     }
 
     /// The interpreter's memory, in bytes.
@@ -545,6 +575,7 @@ fn fiber_main(
 
 impl TaskRunner {
     /// Runs one task to completion. A script or function leaves its result on the stack.
+    #[inline(never)]
     fn run(&mut self, task: LuaTask) -> ScriptStep {
         // SAFETY: the engine does not use the stack until the task has ended.
         let stack = &unsafe { self.thread.stack() };
@@ -603,14 +634,14 @@ impl TaskRunner {
         library: &Arc<FunctionLibrary>,
     ) -> Result<c_int, ScriptStep> {
         if let Some((loaded, functions)) = self.loaded.get(&library.name)
-            && Arc::ptr_eq(loaded, library)
+            && std::ptr::eq(loaded.as_ptr(), Arc::as_ptr(library))
         {
             return Ok(functions.id());
         }
         let functions = self.lua.create_registry_value(self.load(state, &library.source)?);
         let functions = functions.map_err(|error| self.failure(error))?;
         let index = functions.id();
-        self.loaded.insert(library.name.clone(), (library.clone(), functions));
+        self.loaded.insert(library.name.clone(), (Arc::downgrade(library), functions));
         Ok(index)
     }
 

@@ -14,7 +14,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use eagle_resp::words;
 use eagle_shard::rdb;
 
-use super::{LibraryError, ScriptEngine, ScriptFlags};
+use super::{
+    LibraryError, ScriptEngine, ScriptFlags, SharedEngine, variables::has_mutable_variables,
+};
 
 /// A function of a library.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +40,7 @@ impl LibraryFunction {
 }
 
 /// A library.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct FunctionLibrary {
     /// Its name.
     pub name: String,
@@ -46,6 +48,14 @@ pub struct FunctionLibrary {
     pub source: Vec<u8>,
     /// Its functions, sorted by name.
     pub functions: Vec<LibraryFunction>,
+    /// The interpreter that has its variables, if its functions may change any.
+    pub shared_engine: Option<SharedEngine>,
+}
+
+impl PartialEq for FunctionLibrary {
+    fn eq(&self, other: &Self) -> bool {
+        self.source == other.source
+    }
 }
 
 /// All libraries.
@@ -166,9 +176,10 @@ impl LibrarySet {
             return Err(LibraryError::FunctionExists(function.name.clone()));
         }
         let Self { mut all } = others;
+        let shared_engine = has_mutable_variables(source).then(SharedEngine::default);
         all.insert(
             name.clone(),
-            Arc::new(FunctionLibrary { name, source: source.to_vec(), functions }),
+            Arc::new(FunctionLibrary { name, source: source.to_vec(), functions, shared_engine }),
         );
         Ok(Self { all })
     }

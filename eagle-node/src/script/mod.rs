@@ -2,7 +2,8 @@
 //! libraries cjson, cmsgpack, bit and struct.
 //!
 //! - [`engine`] runs them, and `prelude.lua` defines their environment;
-//! - [`library`] holds the libraries of `FUNCTION LOAD`;
+//! - [`library`] holds the libraries of `FUNCTION LOAD`. One with mutable `variables` has a
+//!   [`SharedEngine`];
 //! - [`tokens`] tokenizes a script, and [`outline`] finds its structure;
 //! - [`flags`] parses the flags that scripts and functions declare.
 //!
@@ -29,15 +30,18 @@ mod msgpack;
 pub mod outline;
 mod random;
 mod reply;
+mod shared_engine;
 mod stack;
 mod structs;
 pub mod tokens;
 mod values;
+mod variables;
 
 pub use engine::{ScriptEngine, ScriptJob};
 pub use flags::{ScriptFlags, parse_shebang_flags};
 pub use load_error::{EngineError, LibraryError, ShebangError};
 pub use reply::ReplyErrors;
+pub use shared_engine::SharedEngine;
 pub use stack::calls::CallArgs;
 
 /// `redis-version`, set at startup. It is global, because a function library must register the same

@@ -116,10 +116,7 @@ impl<'t> LuaOutline<'t> {
         if self.is_field(at) {
             return None;
         }
-        let mut first = at;
-        while self.punct_before(first, 1) == Some(b',') && self.name_before(first, 2).is_some() {
-            first -= 2;
-        }
+        let first = self.start_of_name_list(at);
         let is_first = self.punct_before(at, 1) != Some(b',');
         let value = if is_first && self.punct(at + 1) == Some(b'=') {
             BindingKind::Value(at + 2)
@@ -135,6 +132,24 @@ impl<'t> LuaOutline<'t> {
             _ if self.starts_parameter_list(first) => Some(BindingKind::Other),
             _ => self.is_assignment_target(at, at + 1).then_some(value),
         }
+    }
+
+    /// Whether this name introduces a new variable.
+    #[must_use]
+    pub fn is_declaration(&self, at: usize) -> bool {
+        let first = self.start_of_name_list(at);
+        match self.name_before(first, 1) {
+            Some("local" | "for") => true,
+            Some("function") => self.name_before(first, 2) == Some("local"),
+            _ => self.starts_parameter_list(first),
+        }
+    }
+
+    fn start_of_name_list(&self, mut at: usize) -> usize {
+        while self.punct_before(at, 1) == Some(b',') && self.name_before(at, 2).is_some() {
+            at -= 2;
+        }
+        at
     }
 
     /// Whether this name starts a function's parameter list.

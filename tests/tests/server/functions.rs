@@ -290,3 +290,32 @@ fn no_client_sees_the_libraries_from_the_middle_of_a_transaction() {
     other.call(&["ECHO", "continue"]);
     assert_eq!(readers.map(|mut reader| reader.reply().expect("a reply")), before);
 }
+
+#[test]
+fn a_variable_of_a_library_has_one_value() {
+    // Clients of all cores count in it, with calls that write or only read, and that may yield.
+    const COUNTER: &str = "#!lua name=ids\nlocal last = 0 \
+        local function count(keys, args) \
+          local before, start = last, os.clock() redis.call('EXISTS', keys[1]) \
+          while os.clock() - start < tonumber(args[1]) do end \
+          last = before + 1 return last end \
+        redis.register_function('write', count) \
+        redis.register_function{function_name = 'read', callback = count, flags = {'no-writes'}}";
+    const CALLS: &[u8] = b"FCALL write 1 a 0\r\nFCALL_RO read 1 b 0.001\r\nFCALL read 1 c 0\r\n\
+        FCALL write 1 d 0.001\r\n";
+    for shards in ["1", "4"] {
+        let node = ServerProcess::eagledb(&["--shards", shards]);
+        let mut callers = Vec::from_iter((0..8).map(|_| RawClient::connect(node.address())));
+        for admin in 0..3 {
+            callers[admin].call(&["FUNCTION", "LOAD", "REPLACE", COUNTER]);
+            callers.iter_mut().for_each(|it| it.write(&CALLS.repeat(5)).expect("it reads"));
+            let replies = callers.iter_mut().flat_map(|it| [(); 20].map(|()| it.reply()));
+            let mut numbers = Vec::from_iter(replies.map(|reply| match reply {
+                Ok(RespValue::Integer(number)) => number,
+                other => panic!("a number, not {other:?}"),
+            }));
+            numbers.sort_unstable();
+            assert_eq!(numbers, Vec::from_iter(1..=160));
+        }
+    }
+}

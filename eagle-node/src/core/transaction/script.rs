@@ -16,16 +16,13 @@
 
 mod calls;
 mod direct;
+mod lookup;
 
-use std::{
-    borrow::Cow,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::{DbId, RunningCommand, UnixMs},
-    command::args::integer,
     memory::{admission::WriteRefusal, reservation::MemoryReservation},
     slot::SlotId,
 };
@@ -46,7 +43,7 @@ use crate::{
         metrics::{
             call_times::CallTimer, errors::ReplyOrigin, slowlog::request_bytes, timing::CommandCost,
         },
-        moves::{self, steering},
+        moves::steering,
         order,
         rpc::merge::encode_error,
         transaction::{
@@ -55,21 +52,20 @@ use crate::{
             multi::MultiState,
             oversized,
             plan::TransactionPlan,
-            script_cache::{ScriptBuffers, ScriptCache, ScriptSource},
+            script_cache::{ScriptBuffers, ScriptSource},
             shipping::{self},
         },
     },
     engine::{
         durability::commit_gate::DurablePosition,
-        request::{ReplyUse, RequestKind, ResolvedScript, ShippedWork},
+        request::{ReplyUse, ResolvedScript, ShippedWork},
     },
-    origin::{CoreId, NO_CLIENT, TurnTime},
+    origin::TurnTime,
     script::{ScriptEngine, ScriptFlags, ScriptJob, ScriptStep},
     shared::SharedState,
     table::CommandRow,
 };
 
-const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 /// The maximum capacity of a buffer that is retained for the next script.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
 
@@ -262,35 +258,6 @@ impl Session {
 }
 
 impl Core {
-    /// This core's script cache.
-    pub(crate) fn scripts(&mut self) -> &mut ScriptCache {
-        &mut self.ongoing.scripts
-    }
-
-    /// Loads the currently published function libraries.
-    pub(crate) fn refresh_libraries(&mut self) {
-        let libraries = self.shared.libraries.load().clone();
-        self.ongoing.scripts.set_libraries(libraries);
-    }
-
-    /// Caches a script, and sends it to the other cores if it is new.
-    pub(crate) fn cache_script_on_all_cores(&mut self, source: &[u8]) {
-        if self.ongoing.scripts.name_of(source).is_none() {
-            self.send_script_to_all_cores(source);
-        }
-    }
-
-    #[cold]
-    fn send_script_to_all_cores(&mut self, source: &[u8]) {
-        // `false`: it may be evicted, unlike one from `SCRIPT LOAD`.
-        self.ongoing.scripts.insert(source, false);
-        let own = self.id;
-        moves::count_cached_script(self, own);
-        for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
-            self.send_notice(core, NO_CLIENT, RequestKind::CacheScript, source);
-        }
-    }
-
     /// `EVAL`, `FCALL` and their variants: locks the keys, then runs the script.
     #[inline(never)]
     pub(crate) fn dispatch_script(
@@ -364,6 +331,13 @@ impl Core {
             return DispatchFlow::Wait;
         }
         let mut path = choose_path(self, session, &plan);
+        if path == TransactionPath::Direct
+            && !writes
+            && command.script.job.shared_engine().is_some()
+        {
+            // Another read-only call may have the interpreter.
+            path = TransactionPath::Locks(None);
+        }
         if let TransactionPath::Shipped(target) = path {
             let is_function = command.script.job.is_function();
             let pin = is_function.then(|| self.shared.library_guards.try_pin(self.id)).flatten();
@@ -401,7 +375,8 @@ impl Core {
     /// The keys that a script may use, given that it declares `key_count` keys.
     fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, key_count: usize) -> KeyScope {
         let has_links = self.engine.shard.may_have_links(args.from(3).iter().take(key_count));
-        if self.ongoing.scripts.follows_links(job, has_links) {
+        // The locks on all keys also order the changes of a library's variables.
+        if job.shared_engine().is_some() || self.ongoing.scripts.follows_links(job, has_links) {
             KeyScope::All
         } else if !self.config.script_undeclared_keys
             || self.ongoing.scripts.uses_only_declared_keys(job)
@@ -412,38 +387,6 @@ impl Core {
         } else {
             KeyScope::All
         }
-    }
-
-    /// Resolves a command's script, its declared flags and its key count.
-    fn prepare_script(
-        &mut self,
-        session: &Session,
-        source: ScriptSource,
-        is_read_only: bool,
-        args: Args<'_>,
-    ) -> Result<ResolvedScript, Cow<'static, str>> {
-        if source == ScriptSource::Function
-            && self.ongoing.scripts.libraries.find(&args[1]).is_none()
-        {
-            return Err("ERR Function not found".into());
-        }
-        let key_count = match integer(&args[2]) {
-            Err(_) if source == ScriptSource::Function => Err("ERR Bad number of keys provided"),
-            Err(_) => Err("ERR value is not an integer or out of range"),
-            Ok(key_count) if key_count > args.len() as i64 - 3 => {
-                Err("ERR Number of keys can't be greater than number of args")
-            }
-            Ok(..0) => Err("ERR Number of keys can't be negative"),
-            Ok(key_count) => Ok(key_count as usize),
-        }?;
-        let (job, declared_flags) = self.resolve_script(source, args)?;
-        declared_flags.map_or(Ok(()), |declared_flags| {
-            self.check_script_flags(session, declared_flags, is_read_only)
-        })?;
-        let writes = !is_read_only
-            && !session.access.began_when_down
-            && !declared_flags.is_some_and(ScriptFlags::never_writes);
-        Ok(ResolvedScript { job, declared_flags, key_count, writes })
     }
 
     /// Runs a script as the work of a local transaction.
@@ -465,6 +408,22 @@ impl Core {
         }
     }
 
+    /// An interpreter for a job. If another call has the only one, stops the session.
+    #[inline]
+    fn engine_or_wait(
+        &mut self,
+        session: &mut Session,
+        job: &ScriptJob,
+        now: TurnTime,
+    ) -> Option<ScriptEngine> {
+        let engine = self.ongoing.scripts.acquire_engine_for(job);
+        if engine.is_none() {
+            assert!(session.keys_are_locked(), "only calls that share their locks meet here");
+            self.ongoing.retry_session_soon(session, now);
+        }
+        engine
+    }
+
     /// Starts a script.
     fn begin_script(
         &mut self,
@@ -474,14 +433,16 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         let ResolvedScript { job, declared_flags, key_count, writes } = script;
+        let Some(mut engine) = self.engine_or_wait(session, &job, now) else {
+            return DispatchFlow::Wait;
+        };
         if self.metrics.monitor.has_monitors() {
             self.metrics.monitor.feed_script(session, args, now);
         }
         let script_args = args.from(3);
-        let mut engine = self.ongoing.scripts.acquire_engine();
         let engine_bytes_before = engine.memory();
         if let Err(error) = engine.begin(&job, script_args, key_count) {
-            self.ongoing.scripts.release_engine(engine);
+            self.ongoing.scripts.release_engine_of(&job, engine);
             return session.reply_error(format!("ERR {error}"));
         }
         session.replies.origin = ReplyOrigin::Counted;
@@ -534,68 +495,6 @@ impl Core {
         self.ongoing.scripts.running.push(session.conn);
         self.run_script(session, None, now);
         if session.script.is_some() { DispatchFlow::Stop } else { DispatchFlow::Next }
-    }
-
-    /// Resolves a command's script and its declared flags.
-    fn resolve_script(
-        &mut self,
-        source: ScriptSource,
-        args: Args<'_>,
-    ) -> Result<(ScriptJob, Option<ScriptFlags>), Cow<'static, str>> {
-        if source == ScriptSource::Function {
-            let libraries = &self.ongoing.scripts.libraries;
-            let (library, member) = libraries.find(&args[1]).ok_or("ERR Function not found")?;
-            let job = ScriptJob::Function {
-                library: Arc::clone(library),
-                name: member.name.as_str().into(),
-            };
-            return Ok((job, Some(member.declared_flags)));
-        }
-        let scripts = &mut self.ongoing.scripts;
-        if source == ScriptSource::Sha1 {
-            let mut name = <[u8; 40]>::try_from(&args[1]).map_err(|_| NO_SCRIPT)?;
-            name.make_ascii_lowercase();
-            let name = std::str::from_utf8(&name).map_err(|_| NO_SCRIPT)?;
-            return Ok(self.use_cached_script(name).ok_or(NO_SCRIPT)?);
-        }
-        let mut name = scripts.name_of(&args[1]);
-        if name.is_none() {
-            scripts.check_syntax(&args[1]).map_err(|error| format!("ERR {error}"))?;
-            self.cache_script_on_all_cores(&args[1]);
-            name = self.ongoing.scripts.name_of(&args[1]);
-        }
-        Ok(name.and_then(|name| self.use_cached_script(&name)).ok_or(NO_SCRIPT)?)
-    }
-
-    #[inline]
-    fn use_cached_script(&mut self, name: &str) -> Option<(ScriptJob, Option<ScriptFlags>)> {
-        let (job, declared_flags, needs_renewal) = self.ongoing.scripts.use_script(name)?;
-        if needs_renewal && let ScriptJob::Script { source, .. } = &job {
-            self.send_script_to_all_cores(source);
-        }
-        Some((job, declared_flags))
-    }
-
-    /// Checks whether a script with these flags may start.
-    fn check_script_flags(
-        &mut self,
-        session: &Session,
-        declared_flags: ScriptFlags,
-        is_read_only: bool,
-    ) -> Result<(), &'static str> {
-        if declared_flags.forbids_cluster() && self.config.cluster.is_enabled {
-            return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.");
-        }
-        if is_read_only && !declared_flags.never_writes() {
-            return Err("ERR Can not execute a script with write flag using *_ro command.");
-        }
-        if !declared_flags.allows_oom() && self.admit_script(session).is_err() {
-            return Err(
-                "OOM allow-oom flag is not set on the script, can not run it when used memory > \
-                 'maxmemory'",
-            );
-        }
-        Ok(())
     }
 
     /// Runs a script until it finishes, waits for the reply to a call, or yields.
@@ -724,7 +623,7 @@ impl Core {
         eagle_pmem::reached!("script_restarted");
         script.engine.stop("ERR the script begins again");
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
-        self.ongoing.scripts.release_engine(script.engine);
+        self.ongoing.scripts.release_engine_of(&script.job, script.engine);
         (session.replies, session.protocol, session.db) =
             (script.client_replies, script.protocol, script.db);
         session.replies.restore_mute_of(script.reply_slot);
@@ -736,7 +635,7 @@ impl Core {
     fn end_script(&mut self, session: &mut Session, mut reply: Vec<u8>, now: TurnTime) {
         let Some(mut script) = session.script.take() else { return };
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
-        self.ongoing.scripts.release_engine(script.engine);
+        self.ongoing.scripts.release_engine_of(&script.job, script.engine);
         let call_replies = std::mem::replace(&mut session.replies, script.client_replies);
         (session.protocol, session.db) = (script.protocol, script.db);
         session.replies.fill_slot(script.reply_slot, &reply, script.durable_position);

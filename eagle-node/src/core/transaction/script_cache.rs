@@ -21,7 +21,8 @@ use crate::{
     },
     origin::ConnId,
     script::{
-        EngineError, ScriptEngine, ScriptFlags, ScriptJob, ShebangError, library::LibrarySet,
+        EngineError, ScriptEngine, ScriptFlags, ScriptJob, ShebangError,
+        library::{FunctionLibrary, LibrarySet},
         parse_shebang_flags, sha1_hex,
     },
 };
@@ -85,6 +86,8 @@ pub(crate) struct ScriptCache {
     /// By library name.
     library_key_usage: AHashMap<String, KeyUsage>,
     idle_engines: Vec<ScriptEngine>,
+    /// The libraries whose shared interpreters this core has created, and must drop.
+    engine_libraries: Vec<Arc<FunctionLibrary>>,
     /// The buffers of the last script, for the next one.
     pub(super) spare_buffers: ScriptBuffers,
     /// How many interpreters are running a script.
@@ -257,6 +260,10 @@ impl ScriptCache {
             .iter()
             .map(|library| (library.name.clone(), key_analysis::analyze_library(&library.source)))
             .collect();
+        self.engine_libraries.retain(|own| {
+            libraries.iter().any(|current| Arc::ptr_eq(current, own))
+                || own.shared_engine.as_ref().is_some_and(|engine| !engine.try_drop())
+        });
         self.libraries = libraries;
         self.drop_idle_engines();
     }
@@ -276,14 +283,34 @@ impl ScriptCache {
         checked.map_err(ScriptSyntaxError::Lua)
     }
 
+    /// An interpreter for a job. `None` if its library has only one, which is in use.
+    #[inline]
+    pub(crate) fn acquire_engine_for(&mut self, job: &ScriptJob) -> Option<ScriptEngine> {
+        let (ScriptJob::Function { library, .. }, Some(shared)) = (job, job.shared_engine()) else {
+            return Some(self.acquire_engine());
+        };
+        let (engine, is_new) = shared.try_borrow(self.clock.0)?;
+        self.engine_libraries.extend(is_new.then(|| Arc::clone(library)));
+        Some(engine)
+    }
+
+    /// Takes back the interpreter of a job that has finished.
+    #[inline]
+    pub(crate) fn release_engine_of(&mut self, job: &ScriptJob, engine: ScriptEngine) {
+        match job.shared_engine() {
+            Some(shared) => shared.give_back(engine),
+            None => self.release_engine(engine),
+        }
+    }
+
     /// Takes an idle interpreter, or creates one.
-    pub(crate) fn acquire_engine(&mut self) -> ScriptEngine {
+    fn acquire_engine(&mut self) -> ScriptEngine {
         self.engines_in_use += 1;
         self.idle_engines.pop().unwrap_or_else(|| ScriptEngine::new(self.clock.0))
     }
 
     /// Keeps an interpreter for reuse after its script has finished, if the limits allow it.
-    pub(crate) fn release_engine(&mut self, engine: ScriptEngine) {
+    fn release_engine(&mut self, engine: ScriptEngine) {
         self.engines_in_use -= 1;
         let fits = engine.memory() < IDLE_ENGINE_BYTES.start
             || self.idle_engines.is_empty()

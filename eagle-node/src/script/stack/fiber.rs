@@ -1,7 +1,8 @@
 //! A stackful coroutine that only runs on the thread that has created it.
 //!
 //! Other threads borrow and hold a core with its interpreters. They must not resume one, because a
-//! suspended function may have kept the address of a thread-local variable.
+//! suspended function may have kept the address of a thread-local variable. The exception is
+//! a *visit*, whose caller vouches for the suspended functions.
 
 use std::{
     mem::ManuallyDrop,
@@ -28,6 +29,8 @@ pub(in crate::script) struct LocalFiber<Input, Yield> {
     /// Only its own thread drops it, because that unwinds its stack.
     coroutine: ManuallyDrop<Coroutine<Input, Yield, ()>>,
     thread: ThreadId,
+    /// The thread that runs it in place of its own.
+    visited: Option<ThreadId>,
     #[cfg(thread_sanitizer)]
     context: *mut (),
 }
@@ -37,6 +40,7 @@ impl<Input, Yield> LocalFiber<Input, Yield> {
         Self {
             coroutine: ManuallyDrop::new(coroutine),
             thread: THREAD.with(|id| *id),
+            visited: None,
             #[cfg(thread_sanitizer)]
             context: __tsan_create_fiber(0),
         }
@@ -46,13 +50,31 @@ impl<Input, Yield> LocalFiber<Input, Yield> {
         THREAD.with(|id| *id == self.thread)
     }
 
+    /// Lets this thread resume it, until [`Self::end_visit`].
+    ///
+    /// # Safety
+    /// Until then, no function that is suspended now may use a thread-local variable, and so none
+    /// may allocate or free memory. The same functions must be suspended at the end of the visit.
+    pub(in crate::script) unsafe fn visit_this_thread(&mut self) {
+        self.visited = Some(THREAD.with(|id| *id));
+    }
+
+    pub(in crate::script) fn end_visit(&mut self) {
+        self.visited = None;
+    }
+
+    pub(in crate::script) fn has_started(&self) -> bool {
+        self.coroutine.started()
+    }
+
     pub(in crate::script) fn is_done(&self) -> bool {
         self.coroutine.done()
     }
 
     #[inline]
     pub(in crate::script) fn resume(&mut self, input: Input) -> CoroutineResult<Yield, ()> {
-        assert!(self.is_on_own_thread(), "an interpreter stays on its thread");
+        let thread = self.visited.unwrap_or(self.thread);
+        assert!(THREAD.with(|id| *id == thread), "an interpreter stays on its thread");
         #[cfg(thread_sanitizer)]
         // SAFETY: both contexts exist, and only this thread uses them.
         unsafe {
