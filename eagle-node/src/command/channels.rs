@@ -89,17 +89,16 @@ fn begin_channel_list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
 
 /// Sends a message only to cores with subscribers. If all subscribers are on this core, it is
 /// delivered at once, unless it would overtake earlier requests of the client that are still in
-/// flight, or keyspace events.
+/// flight, or other messages or keyspace events.
 fn publish_message(
     core: &mut Core,
     call: &mut NodeCall<'_>,
     subscription_kind: SubscriptionKind,
 ) -> Result<StartOutcome, Error> {
     let cores = core.subscriber_cores(&call.args[1]);
-    let sequence = core.next_message_sequence();
-    let is_in_order =
-        sequence.is_none() && !call.session.awaits_replies() && !call.session.is_subscriber();
-    let is_local = cores.is_empty() || is_in_order && cores == [core.id()];
+    let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
+    let is_local =
+        cores.is_empty() || is_in_order && cores == [core.id()] && core.has_delivered_all();
     // `has_credit` is flow control: only so many requests may be in flight to a core.
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
         return Ok(StartOutcome::RetryLater);
@@ -124,7 +123,7 @@ fn publish_message(
         call.reply.integer(count as i64);
         return Ok(StartOutcome::Replied);
     }
-    Ok(StartOutcome::FanOutTo(cores, sequence))
+    Ok(StartOutcome::FanOutTo(cores))
 }
 
 fn publish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {

@@ -68,8 +68,8 @@ pub enum StartOutcome {
     /// All cores report, and the merge receives this value.
     FanOutWith(i64),
     /// Only these cores report. Unlike with `FanOut`, the connection's later requests may run
-    /// meanwhile. A sequence number is passed to them as a further argument.
-    FanOutTo(Vec<CoreId>, Option<u64>),
+    /// meanwhile. A message gets its number on each core as a further argument.
+    FanOutTo(Vec<CoreId>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
     RetryLater,
     /// The handler has stopped the session. The command is retried when that resumes.

@@ -568,6 +568,12 @@ impl Core {
             session.stop_reason = StopReason::AwaitsReplies;
             return true;
         }
+        if row.spec.allowed_when_subscribed
+            && (needs_replies || session.is_subscriber())
+            && self.waits_for_publications(session)
+        {
+            return true;
+        }
         // Other cores serve `PUBLISH` or `WATCH` at once, even if earlier requests wait there.
         matches!(row.spec.run, CommandRunner::Node)
             && (session.replies.has_pending_effects()

@@ -455,7 +455,7 @@ impl Core {
             || self.ongoing.offloads.may_start
             || !self.ongoing.scripts.yielded.is_empty()
             || self.ongoing.proxies.has_work(&self.sessions)
-            || self.ongoing.keyspace_events.has_pending()
+            || self.ongoing.keyspace_events.has_due()
             || self.ongoing.tracking.has_lost_slots()
             || self.can_serve_blocked()
             || !self.peers.links[self.id.index()].outbox.is_empty()

@@ -222,8 +222,7 @@ pub struct SharedState {
     pub scrub_progress: Vec<std::sync::Mutex<[eagle_shard::ScrubProgress; 2]>>,
     /// Until when the status page wants hot key stats, in monotonic microseconds.
     pub hot_keys_until_us: AtomicU64,
-    /// The sequence counter of keyspace events.
-    event_sequence: CachePadded<AtomicU64>,
+    publication_numbers: std::sync::OnceLock<subscribers::numbers::PublicationNumbers>,
 }
 
 /// Information about the host, for `INFO`.
@@ -393,7 +392,7 @@ impl SharedState {
             cluster: ClusterState::default(),
             scrub_progress: Vec::new(),
             hot_keys_until_us: AtomicU64::new(0),
-            event_sequence: CachePadded::default(),
+            publication_numbers: std::sync::OnceLock::new(),
         }
     }
 
@@ -470,15 +469,13 @@ impl SharedState {
         self.log_ids[log].fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Takes the next keyspace event sequence number. An event that another one causes, on any
-    /// core, gets a higher number.
-    pub(crate) fn next_event_sequence(&self) -> u64 {
-        self.event_sequence.fetch_add(1, Ordering::AcqRel)
-    }
-
-    /// The sequence number that the next event will get.
-    pub(crate) fn event_sequence(&self) -> u64 {
-        self.event_sequence.load(Ordering::Acquire)
+    /// The order of keyspace events and messages.
+    pub(crate) fn publication_numbers(
+        &self,
+        cores: u16,
+    ) -> &subscribers::numbers::PublicationNumbers {
+        self.publication_numbers
+            .get_or_init(|| subscribers::numbers::PublicationNumbers::new(cores))
     }
 
     /// How many clients are connected to the node.

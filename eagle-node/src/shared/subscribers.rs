@@ -1,5 +1,6 @@
 //! Per-core counts of the clients that subscribe to something that can happen on any core.
 
+pub(crate) mod numbers;
 pub(crate) mod tracking;
 
 use std::sync::{

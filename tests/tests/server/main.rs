@@ -9,6 +9,7 @@ mod backup;
 mod bad_blocks;
 mod blocking;
 mod cache;
+mod channels;
 mod client_memory;
 mod client_order;
 mod cluster;

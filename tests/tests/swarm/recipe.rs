@@ -126,7 +126,7 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
         "shards definitions-in-transactions",
         "others change libraries within an EXEC, and replicas change aliases in another order",
     ),
-    ("shards message-order", "subscribers differ, and get a script's messages apart"),
+    ("shards message-order", "other messages come between those of a transaction"),
     ("scripts message-order", "so they do on one shard, if the script yields"),
     ("opaque-scripts message-order", "the same"),
     ("functions message-order", "the same"),

@@ -338,9 +338,6 @@ impl RunningWorld<'_> {
         let cells = &self.workload.cells;
         for heard in [&mut first, &mut second] {
             heard.retain(|(channel, _)| cells.iter().any(|cell| cell.owns_channel(channel)));
-            if !self.recipe.has("message-order") {
-                heard.sort_by(|a, b| a.0.cmp(&b.0));
-            }
         }
         if let Some(at) =
             (0..first.len().max(second.len())).find(|at| first.get(*at) != second.get(*at))

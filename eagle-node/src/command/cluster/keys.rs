@@ -67,7 +67,7 @@ fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
 fn send_to_owner(core: &Core, session: &Session, slot: SlotId) -> StartOutcome {
     // `LockAllAndRestart` locks all keys and calls this again, with `keys_are_locked` true.
     if session.keys_are_locked() {
-        StartOutcome::FanOutTo(vec![core.core_of_slot(slot)], None)
+        StartOutcome::FanOutTo(vec![core.core_of_slot(slot)])
     } else {
         StartOutcome::LockAllAndRestart
     }

@@ -187,7 +187,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error
         _ if request.matches_nothing => "0".to_owned(),
         (Some(slot), only_slot) if only_slot.is_none_or(|only_slot| only_slot == slot) => {
             let owner = ScanPosition::resolve(core, &request, slot).core;
-            return Ok(StartOutcome::FanOutTo(vec![owner], None));
+            return Ok(StartOutcome::FanOutTo(vec![owner]));
         }
         (_, only_slot) => format_cursor(only_slot.unwrap_or(SlotId::ZERO), 0, 0),
     };

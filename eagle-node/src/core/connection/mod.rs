@@ -75,6 +75,8 @@ pub enum StopReason {
     AwaitsReplies,
     /// Its earlier commands must be applied first (`core::order`).
     AwaitsOrder,
+    /// Earlier keyspace events or messages must be delivered first.
+    AwaitsPublications,
     /// Its transaction waits for exclusive use of other cores ([`crate::core::hold`]).
     AwaitsCores,
     /// Commands are paused.

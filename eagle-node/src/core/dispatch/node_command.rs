@@ -99,9 +99,7 @@ impl Core {
             StartOutcome::Replied => session.reply(|to| to.out.extend_from_slice(reply)),
             // 0: no value for the merge step.
             StartOutcome::FanOut => self.start_reports(session, context, 0),
-            StartOutcome::FanOutTo(cores, sequence) => {
-                self.start_reports_from(session, context, (&cores, sequence))
-            }
+            StartOutcome::FanOutTo(cores) => self.start_reports_from(session, context, &cores),
             // Too many requests to another core are in flight.
             StartOutcome::RetryLater => {
                 session.stop_reason = StopReason::AwaitsCredit;

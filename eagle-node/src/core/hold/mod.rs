@@ -19,7 +19,6 @@
 //!   is released. So replicas get them in the order of execution.
 //! - The events of a held core are posted before the holder's replies are sent. Its invalidations
 //!   for the holder's clients are sent with those replies, as if the holder's shard had changed.
-//! - The keyspace events of all these cores are posted together, with the first release.
 //! - A transaction's time is not before the last time that any of its cores has seen.
 //!
 //! | module | contents |
@@ -51,7 +50,7 @@ use crate::{
         connection::{Session, StopReason, table::SessionTable},
         event::CoreActions,
         lending,
-        rpc::{events::PeerEvents, link::PeerLink},
+        rpc::link::PeerLink,
     },
     engine::replication::StreamBatch,
     origin::{ConnId, CoreId, TurnTime},
@@ -328,9 +327,6 @@ fn release_held(home: &mut Core, now: TurnTime) {
     let is_in_use = home.hold.in_transaction() || batch::is_open(home);
     assert!(!is_in_use, "a direct transaction keeps its cores");
     flush_stream(home);
-    if !home.ongoing.keyspace_events.notify_flags.classes().is_empty() {
-        gather_keyspace_events(home, now);
-    }
     let hold = &mut home.hold;
     let used = std::mem::take(&mut hold.used);
     hold.reset_ready();
@@ -346,25 +342,6 @@ fn release_held(home: &mut Core, now: TurnTime) {
         hold.access().release(id, !may_sleep);
     }
     hold.access().wake();
-}
-
-/// Moves the unsent keyspace events of the holder and its cores to the core that is released first.
-/// Otherwise that core's events could be published while earlier ones still wait for this thread.
-fn gather_keyspace_events(home: &mut Core, now: TurnTime) {
-    let Some(first) = home.hold.held.iter().next() else { return };
-    let mut senders = home.hold.held.without(first);
-    senders.insert(home.id);
-    for from in senders.iter() {
-        for nth in 0..core_at(home, from).peers.links.active_ids.len() {
-            let (sender, mut events) = (core_at(home, from), PeerEvents::default());
-            let to = sender.peers.links.active_ids[nth];
-            sender.peers.links[to.index()].outbox.events().move_keyspace_events_to(&mut events);
-            if !events.is_empty() {
-                direct::commit_now(sender, now);
-                use_core(home, first).events_for(to).append(&mut events);
-            }
-        }
-    }
 }
 
 /// Flushes the holder's replication stream in the middle of its turn.

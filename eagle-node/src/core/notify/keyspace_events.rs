@@ -7,11 +7,9 @@
 //!                                  └─▶ PeerEvents ─▶ cores with subscribers ─▶ publish_events ─▶ channels
 //! ```
 //!
-//! **Order.** If a client writes a key, gets its reply and writes another key, subscribers receive
-//! the two events in that order, even if the keys are on different cores. Events get sequence
-//! numbers from one shared counter. A core that receives an event reads the counter, waits one
-//! *turn* (event loop iteration) for the events of all other cores, and then publishes those with
-//! lower numbers. While events have subscribers, the messages of `PUBLISH` take part in this order.
+//! **Order.** All subscribers get the events and the messages of `PUBLISH` in one order, that of
+//! execution. Each gets a [number](crate::shared::subscribers::numbers) for each core with
+//! subscribers when its command runs, and that core delivers them by their numbers.
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
@@ -23,12 +21,14 @@ use eagle_shard::{
     keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
     shard::Shard,
 };
+use smallvec::SmallVec;
 
 use crate::{
     core::{
         Core,
+        connection::{Session, StopReason},
         moves::pins,
-        notify::tables::PendingPublication,
+        notify::tables::{KeyspaceEvents, PendingPublication},
         rpc::{
             events::{PeerEvent, PeerEvents},
             link::ReportRequest,
@@ -38,6 +38,9 @@ use crate::{
     origin::CoreId,
     shared::client_memory::SharedCopy,
 };
+
+/// For how many pending events a core keeps space after a burst.
+const RETAINED_PENDING_MAX: usize = 256;
 
 impl Core {
     /// The outgoing events for a core.
@@ -84,7 +87,11 @@ impl Core {
     #[cold]
     pub(crate) fn notify_changes(&mut self) {
         let mut changes = std::mem::take(&mut self.engine.changes);
-        let published = self.ongoing.keyspace_events.notify_flags.classes();
+        let mut published = self.ongoing.keyspace_events.notify_flags.classes();
+        if !published.is_empty() && self.shared.loading.is_loading() {
+            // No client has written the keys of a full sync or an import.
+            published = EventClass::empty();
+        }
         if refresh_listener_cores(self) {
             // A listener may have moved just before the pin.
             pins::pin_listeners(self);
@@ -116,43 +123,53 @@ impl Core {
     }
 
     fn send_keyspace_event(&mut self, change: KeyChange<'_>) {
-        let Some(sequence) = self.next_event_sequence() else { return };
-        for at in 0..self.ongoing.keyspace_events.subscriber_cores.cores().len() {
-            let core = self.ongoing.keyspace_events.subscriber_cores.cores()[at];
-            let event = PeerEvent::Keyspace(sequence, change.event);
+        let mut cores =
+            SmallVec::<_, 8>::from(self.ongoing.keyspace_events.subscriber_cores.cores());
+        // A dropped event gets no number, for which its core would wait.
+        cores.retain(|core| self.events_for(*core).accepts(change.event, change.key));
+        let numbers = self.shared.publication_numbers(self.cores).take(&cores);
+        for (core, number) in cores.into_iter().zip(numbers) {
+            let event = PeerEvent::Keyspace(number, change.event);
             self.events_for(core).add(event, change.db, change.key);
         }
     }
 
-    fn next_event_sequence(&self) -> Option<u64> {
-        self.ongoing.keyspace_events.has_subscribers().then(|| self.shared.next_event_sequence())
+    /// Whether this core's subscribers have got all events and messages so far.
+    pub(crate) fn has_delivered_all(&self) -> bool {
+        let count = self.shared.publication_numbers(self.cores).count(self.id);
+        self.ongoing.keyspace_events.delivered == count
     }
 
-    /// The sequence number of a message that a client publishes now, if it needs one.
-    pub(crate) fn next_message_sequence(&mut self) -> Option<u64> {
-        refresh_listener_cores(self);
-        self.next_event_sequence()
+    /// Whether a command must wait for the events and messages from before it, because it changes
+    /// the client's subscriptions or marks a place among its messages. If so, stops the session.
+    pub(crate) fn waits_for_publications(&mut self, session: &mut Session) -> bool {
+        if std::mem::take(&mut session.order.has_awaited_publications) || self.has_delivered_all() {
+            return false;
+        }
+        let count = self.shared.publication_numbers(self.cores).count(self.id);
+        self.ongoing.keyspace_events.waiters.push_back((count, session.conn));
+        session.order.has_awaited_publications = true;
+        session.stop_reason = StopReason::AwaitsPublications;
+        true
     }
 
-    /// Serves this core's part of `PUBLISH`. A fourth argument is its sequence number.
+    /// Serves this core's part of `PUBLISH`. The fourth argument is its number.
     pub(crate) fn publish_in_order(
         &mut self,
         kind: SubscriptionKind,
         (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
         request: ReportRequest,
     ) {
-        let pending = &mut self.ongoing.keyspace_events.pending;
-        let given = args.get(3).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-        // Without one, it must still follow the earlier messages from its core.
-        let is_earlier = |(_, earlier): &&(u64, PendingPublication)| match earlier {
-            PendingPublication::Message(.., other) => other.from == request.from,
-            PendingPublication::Event(..) => false,
-        };
-        match given.or_else(|| Some(pending.iter().rfind(is_earlier)?.0)) {
-            Some(at) => {
-                pending.push((at, PendingPublication::Message(kind, args.into(), shared, request)));
-            }
-            None => self.publish_message(kind, (args, shared.as_ref()), request),
+        let events = &mut self.ongoing.keyspace_events;
+        let number = u64::from_le_bytes(args[3].as_chunks().0[0]);
+        if number == events.delivered {
+            events.advance();
+            self.publish_message(kind, (args, shared.as_ref()), request);
+        } else {
+            events.add_pending(
+                number,
+                PendingPublication::Message(kind, args.into(), shared, request),
+            );
         }
     }
 
@@ -180,9 +197,9 @@ impl Core {
         }
         for (event, db, key) in events.iter() {
             match event {
-                PeerEvent::Keyspace(sequence, event) => {
+                PeerEvent::Keyspace(number, event) => {
                     let event = PendingPublication::Event(event, db, key.into());
-                    self.ongoing.keyspace_events.pending.push((sequence, event));
+                    self.ongoing.keyspace_events.add_pending(number, event);
                 }
                 PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
                 PeerEvent::NameUse { kind, is_added } => {
@@ -196,10 +213,10 @@ impl Core {
                 PeerEvent::RedirectBroken(tracker) => self.sessions.mark_redirect_broken(tracker),
             }
         }
-        if events.has_overflowed {
-            self.close_keyspace_subscribers();
-            self.ongoing.tracking.invalidates_all = true;
+        if !events.lost_names.is_empty() {
+            self.close_keyspace_subscribers(&events.lost_names);
         }
+        self.ongoing.tracking.invalidates_all |= events.has_lost_invalidations;
     }
 
     /// Distributes the changes that no command caused: expirations and evictions.
@@ -227,8 +244,8 @@ impl Core {
             self.invalidate_lost_slots();
         }
         self.handle_local_events();
-        // A borrowed turn has taken no messages, among which an earlier event may be.
-        if self.ongoing.keyspace_events.has_pending() && !self.is_on_borrower_thread {
+        let events = &self.ongoing.keyspace_events;
+        if events.has_due() || !events.waiters.is_empty() {
             self.publish_events();
         }
         self.flush_invalidations();
@@ -242,23 +259,23 @@ impl Core {
         }
     }
 
-    /// Publishes the events and messages that no earlier one can precede any more.
+    /// Publishes the events and messages that are next, and resumes the clients that await them.
     fn publish_events(&mut self) {
-        let events = &mut self.ongoing.keyspace_events;
-        let mut pending = std::mem::take(&mut events.pending);
-        pending.sort_by_key(|(sequence, _)| *sequence);
-        let horizon = if self.cores == 1 { u64::MAX } else { events.complete_below_sequence };
-        let due = pending.partition_point(|(sequence, _)| *sequence < horizon);
-        for (_, publication) in pending.drain(..due) {
-            match publication {
+        while self.ongoing.keyspace_events.has_due() {
+            match self.ongoing.keyspace_events.advance().expect("it is due") {
                 PendingPublication::Event(event, db, key) => self.publish_event(event, db, &key),
                 PendingPublication::Message(kind, args, shared, request) => {
                     self.publish_message(kind, (args.as_args(), shared.as_ref()), request);
                 }
             }
         }
-        self.ongoing.keyspace_events.pending = pending;
-        self.ongoing.keyspace_events.complete_below_sequence = self.shared.event_sequence();
+        let KeyspaceEvents { waiters, delivered, pending, .. } = &mut self.ongoing.keyspace_events;
+        while let Some((_, conn)) = waiters.pop_front_if(|(count, _)| count <= delivered) {
+            self.sessions.resume_session(conn, StopReason::AwaitsPublications);
+        }
+        if pending.is_empty() {
+            pending.shrink_to(RETAINED_PENDING_MAX);
+        }
     }
 
     /// Publishes an event on each kind of channel that is enabled.

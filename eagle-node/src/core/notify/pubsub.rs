@@ -2,7 +2,7 @@
 //!
 //! Each core has tables for its own clients. A message is sent once to each other core with
 //! subscribers to its channel or to any pattern. A client may send further requests while its
-//! message is in flight. Messages between two cores stay in order, so a client's messages do too.
+//! message is in flight. All cores deliver in [one order](super::keyspace_events).
 //!
 //! All subscribers on all cores share one copy of a long message.
 //!
@@ -41,6 +41,16 @@ fn matches_keyspace_events(kind: SubscriptionKind, name: &[u8]) -> bool {
         }
         SubscriptionKind::Shard => false,
     }
+}
+
+/// Whether a subscription may get an event with one of these names.
+fn may_match_events(kind: SubscriptionKind, name: &[u8], events: &[&str]) -> bool {
+    if !name.starts_with(b"__keyevent@") {
+        return matches_keyspace_events(kind, name);
+    }
+    let suffix = name.rsplit(|byte| b":*?]\\".contains(byte)).next().unwrap_or_default();
+    let is_match = |event: &&str| event.as_bytes().ends_with(suffix);
+    kind != SubscriptionKind::Shard && events.iter().any(is_match)
 }
 
 impl Session {
@@ -189,11 +199,11 @@ impl Core {
         self.shared.channel_filter.cores(channel).union(wildcards).iter().collect()
     }
 
-    /// Closes the subscribers to keyspace events, because they have missed some.
-    pub(crate) fn close_keyspace_subscribers(&mut self) {
+    /// Closes the subscribers that may have missed keyspace events with these names.
+    pub(crate) fn close_keyspace_subscribers(&mut self, lost: &[&str]) {
         let mut clients = AHashSet::<ConnId>::new();
         for (kind, table) in SubscriptionKind::ALL.into_iter().zip(&self.ongoing.channels.tables) {
-            let matching = table.iter().filter(|(name, _)| matches_keyspace_events(kind, name));
+            let matching = table.iter().filter(|(name, _)| may_match_events(kind, name, lost));
             clients.extend(matching.flat_map(|(_, clients)| clients));
         }
         self.close_lagging_clients(clients);

@@ -1,7 +1,7 @@
 //! The state of notifications: subscriptions, tracked keys and unpublished events.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
@@ -88,6 +88,8 @@ pub(crate) struct ChannelTable {
     pub(super) wildcard_cores: SubscriberCores,
     /// The number of this core's channels in each bucket of the node's channel filter.
     pub(super) bucket_counts: AHashMap<usize, u32>,
+    /// A buffer for the arguments of a message to other cores.
+    pub(crate) spare_args: OwnedArgs,
 }
 
 impl ChannelTable {
@@ -260,7 +262,7 @@ const NAME_KIND_COUNT: usize = 4;
 /// The kind for tracking prefixes (`BCAST`).
 pub(crate) const PREFIX_KIND: u8 = 3;
 
-/// An event or a message that waits for those with lower sequence numbers.
+/// An event or a message that waits for those with lower numbers.
 #[derive(Debug)]
 pub(super) enum PendingPublication {
     Event(KeyEvent, DbId, Box<[u8]>),
@@ -281,9 +283,12 @@ pub(crate) struct KeyspaceEvents {
     pub(crate) bcast_cores: SubscriberCores,
     /// The events that this core sends to itself.
     pub(crate) local_events: PeerEvents,
-    pub(super) pending: Vec<(u64, PendingPublication)>,
-    /// All events with lower sequence numbers had arrived before the last turn.
-    pub(super) complete_below_sequence: u64,
+    /// How many events and messages this core has delivered, which is the number of the next.
+    pub(super) delivered: u64,
+    /// That one and the later ones, as far as they have arrived.
+    pub(super) pending: VecDeque<Option<PendingPublication>>,
+    /// The clients whose next command waits until so many are delivered, in ascending order.
+    pub(super) waiters: VecDeque<(u64, ConnId)>,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores
     /// that use it.
     pub(super) name_use_counts: AHashMap<(u8, Box<[u8]>), u32>,
@@ -291,7 +296,26 @@ pub(crate) struct KeyspaceEvents {
 }
 
 impl KeyspaceEvents {
-    /// Whether events wait for the next turn.
+    /// Keeps an event or a message until it is the next.
+    pub(super) fn add_pending(&mut self, number: u64, publication: PendingPublication) {
+        let at = number.checked_sub(self.delivered).expect("each number arrives once") as usize;
+        self.pending.resize_with(self.pending.len().max(at + 1), || None);
+        self.pending[at] = Some(publication);
+    }
+
+    /// Counts the next one as delivered, and returns it if it was pending.
+    pub(super) fn advance(&mut self) -> Option<PendingPublication> {
+        self.delivered += 1;
+        self.pending.pop_front().flatten()
+    }
+
+    /// Whether the next one has arrived.
+    #[inline]
+    pub(crate) fn has_due(&self) -> bool {
+        self.pending.front().is_some_and(Option::is_some)
+    }
+
+    /// Whether any has arrived that is not delivered yet.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }

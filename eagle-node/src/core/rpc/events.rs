@@ -20,7 +20,7 @@ pub(crate) const EVENTS_BYTES_MAX: usize = 64 << 20;
 /// The kind of an event. Most concern a key, which is stored next to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
-    /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
+    /// A keyspace event for subscribers, with its number on the receiving core.
     /// For fields of a hash, the key is in the format that `ChangedFields` parses.
     Keyspace(u64, KeyEvent),
     /// Lines for `MONITOR` clients, in place of a key.
@@ -45,9 +45,11 @@ pub(crate) enum PeerEvent {
 pub struct PeerEvents {
     list: Vec<(PeerEvent, DbId, Range<usize>)>,
     bytes: Vec<u8>,
-    /// Some events were dropped, because there were too many.
-    pub(crate) has_overflowed: bool,
-    /// The same for `MONITOR` lines, whose loss concerns no other clients.
+    /// The names of the keyspace events that were dropped, because there were too many.
+    pub(crate) lost_names: Vec<&'static str>,
+    /// Invalidations were dropped likewise.
+    pub(crate) has_lost_invalidations: bool,
+    /// So were `MONITOR` lines.
     pub(crate) has_lost_monitor_lines: bool,
     /// Keeps the clients for which they are meant on their cores.
     pub(crate) pin: Option<MovePin>,
@@ -58,15 +60,33 @@ impl PeerEvents {
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.list.is_empty() && !self.has_overflowed && !self.has_lost_monitor_lines
+        self.list.is_empty()
+            && self.lost_names.is_empty()
+            && !self.has_lost_invalidations
+            && !self.has_lost_monitor_lines
+    }
+
+    fn has_space_for(&self, key: &[u8]) -> bool {
+        self.bytes.len() + size_of_val(&*self.list) + key.len() <= EVENTS_BYTES_MAX
+    }
+
+    /// Whether a keyspace event may be added. If not, records its loss.
+    pub(crate) fn accepts(&mut self, event: KeyEvent, key: &[u8]) -> bool {
+        let fits = self.has_space_for(key);
+        if !fits && !self.lost_names.contains(&event.name) {
+            self.lost_names.push(event.name);
+        }
+        fits
     }
 
     /// Adds an event about a key.
     pub(crate) fn add(&mut self, event: PeerEvent, db: DbId, key: &[u8]) {
-        let is_bounded = !matches!(event, PeerEvent::NameUse { .. } | PeerEvent::RedirectBroken(_));
-        if is_bounded && self.bytes.len() + size_of_val(&*self.list) + key.len() > EVENTS_BYTES_MAX
-        {
-            self.has_overflowed |= event != PeerEvent::MonitorLines;
+        let is_bounded = !matches!(
+            event,
+            PeerEvent::Keyspace(..) | PeerEvent::NameUse { .. } | PeerEvent::RedirectBroken(_)
+        );
+        if is_bounded && !self.has_space_for(key) {
+            self.has_lost_invalidations |= event != PeerEvent::MonitorLines;
             self.has_lost_monitor_lines |= event == PeerEvent::MonitorLines;
             return;
         }
@@ -75,31 +95,11 @@ impl PeerEvents {
         self.list.push((event, db, start..self.bytes.len()));
     }
 
-    /// Adds later events.
-    pub(crate) fn append(&mut self, later: &mut Self) {
-        self.has_overflowed |= later.has_overflowed;
-        self.has_lost_monitor_lines |= later.has_lost_monitor_lines;
-        self.pin = self.pin.take().or(later.pin.take());
-        later.iter().for_each(|(event, db, key)| self.add(event, db, key));
-        *later = Self::default();
-    }
-
     /// Moves the invalidations to `other`. Their order among other events does not matter.
     pub(crate) fn move_invalidations_to(&mut self, other: &mut Self) {
-        self.move_to(other, |it| {
-            matches!(it, PeerEvent::Invalidate(..) | PeerEvent::BcastChange(_))
-        });
-    }
-
-    /// Moves the keyspace events to `other`. Their receiver sorts them, so any core may send them.
-    pub(crate) fn move_keyspace_events_to(&mut self, other: &mut Self) {
-        self.move_to(other, |event| matches!(event, PeerEvent::Keyspace(..)));
-    }
-
-    fn move_to(&mut self, other: &mut Self, filter: impl Fn(&PeerEvent) -> bool) {
         let Self { list, bytes, pin, .. } = self;
         list.retain(|(event, db, key)| {
-            let is_moved = filter(event);
+            let is_moved = matches!(event, PeerEvent::Invalidate(..) | PeerEvent::BcastChange(_));
             if is_moved {
                 other.add(*event, *db, &bytes[key.clone()]);
                 other.pin = other.pin.take().or_else(|| pin.clone());
@@ -128,17 +128,13 @@ mod tests {
         let mut events = PeerEvents::default();
         events.add(PeerEvent::BcastChange(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
         events.add(PeerEvent::MonitorLines, DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
-        assert!(events.has_lost_monitor_lines && !events.has_overflowed);
+        assert!(events.has_lost_monitor_lines && !events.has_lost_invalidations);
         events.add(PeerEvent::BcastChange(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
         events.add(PeerEvent::NameUse { kind: 0, is_added: true }, DbId(0), b"name");
-        assert!(events.has_overflowed);
+        assert!(events.has_lost_invalidations);
         assert_eq!(
             events.iter().map(|(_, _, key)| key.len()).collect::<Vec<_>>(),
             [EVENTS_BYTES_MAX / 2, 4]
         );
-        let mut all = PeerEvents::default();
-        all.append(&mut events);
-        assert!(all.has_overflowed && all.has_lost_monitor_lines);
-        assert!(all.iter().count() == 2 && events.is_empty());
     }
 }

@@ -317,24 +317,30 @@ impl Core {
         &mut self,
         session: &mut Session,
         context: &RequestContext<'_>,
-        (cores, sequence): (&[CoreId], Option<u64>),
+        cores: &[CoreId],
     ) -> DispatchFlow {
         if !cores.iter().all(|core| self.has_credit(*core, session)) {
             return DispatchFlow::Wait;
         }
         let fan_out = self.begin_fan_out(session, context, FanOutKind::Reports, cores.len(), false);
         session.replies.mark_applied(session.replies.last_request());
-        let (args, number) = (context.args, sequence.map(u64::to_le_bytes));
-        let is_long = context.meta.spec.channels == ChannelArgs::One
-            && args[2].len() >= pieces::SHARED_LEN_MIN;
+        let (args, is_message) = (context.args, context.meta.spec.channels == ChannelArgs::One);
+        let is_long = is_message && args[2].len() >= pieces::SHARED_LEN_MIN;
         let published = is_long.then(|| self.shared.client_memory.share(&args[2]));
-        let changed: Option<OwnedArgs> = (is_long || number.is_some()).then(|| {
-            let first = [&args[0], &args[1], if is_long { &[] } else { &args[2] }];
-            first.into_iter().chain(number.as_ref().map(|it| &it[..])).collect()
-        });
-        let args = changed.as_ref().map_or(args, OwnedArgs::as_args);
-        let context = RequestContext { args, ..*context };
+        let numbers = is_message.then(|| self.shared.publication_numbers(self.cores).take(cores));
+        let mut numbered = std::mem::take(&mut self.ongoing.channels.spare_args);
         for (part, core) in cores.iter().enumerate() {
+            let mut context = *context;
+            if let Some(number) = numbers.as_ref().map(|numbers| numbers[part].to_le_bytes()) {
+                numbered.clear();
+                numbered.extend([
+                    &args[0],
+                    &args[1],
+                    if is_long { &[] } else { &args[2] },
+                    &number,
+                ]);
+                context.args = numbered.as_args();
+            }
             self.request_part(
                 *core,
                 fan_out,
@@ -349,6 +355,9 @@ impl Core {
                 let request = link.outbox.growing().requests.last_mut();
                 request.expect("it was just added").published = Some(message.clone());
             }
+        }
+        if numbered.memory_bytes() <= pieces::SHARED_LEN_MIN {
+            self.ongoing.channels.spare_args = numbered;
         }
         DispatchFlow::Next
     }

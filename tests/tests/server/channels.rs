@@ -1,0 +1,100 @@
+//! Tests the order of messages and keyspace events in the real binary, with clients on all cores.
+
+use eagle_resp::RespValue;
+use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient};
+
+const ROUNDS: usize = 200;
+
+fn node_with_events(letters: &str) -> ServerProcess {
+    ServerProcess::eagledb(&["--shards", "4", "--notify-keyspace-events", letters])
+}
+
+fn connect_four(node: &ServerProcess) -> [RawClient; 4] {
+    [(); 4].map(|()| RawClient::connect(node.address()))
+}
+
+/// The first and the last part of what a subscriber gets next.
+fn next(subscriber: &mut RawClient) -> [String; 2] {
+    let RespValue::Array(parts) = subscriber.reply().expect("a message") else {
+        panic!("a subscriber only gets arrays")
+    };
+    [&parts[0], &parts[parts.len() - 1]].map(text)
+}
+
+#[test]
+fn all_subscribers_see_one_order() {
+    // Four clients publish and write at once, each in a pipeline whose order must stay.
+    for letters in ["", "E$"] {
+        let node = node_with_events(letters);
+        let (mut readers, mut writers) = (connect_four(&node), connect_four(&node));
+        for reader in &mut readers {
+            reader.call(&["SUBSCRIBE", "room"]);
+            reader.call(&["SUBSCRIBE", "__keyevent@0__:set"]);
+        }
+        let count = if letters.is_empty() { 4 } else { 8 };
+        for round in 0..ROUNDS {
+            for (nth, writer) in writers.iter_mut().enumerate() {
+                let lines = format!("PUBLISH room {nth}\r\nSET {nth}:{round} 1\r\n");
+                writer.write(lines.as_bytes()).expect("it reads");
+            }
+            let heard = readers.each_mut().map(|it| Vec::from_iter((0..count).map(|_| next(it))));
+            assert!(heard.iter().all(|other| *other == heard[0]), "{heard:?}");
+            for (nth, writer) in writers.iter_mut().enumerate() {
+                let first = heard[0].iter().find(|[_, it]| it.starts_with(&nth.to_string()));
+                assert_eq!(first.expect("its message")[1], nth.to_string());
+                (0..2).for_each(|_| drop(writer.reply().expect("a reply")));
+            }
+        }
+    }
+}
+
+#[test]
+fn the_commands_of_a_subscriber_follow_the_events_of_earlier_writes() {
+    // Each write is acknowledged before the subscriber sends its command.
+    let node = node_with_events("E$");
+    let (mut readers, mut writers) = (connect_four(&node), connect_four(&node));
+    for round in 0..ROUNDS {
+        let (reader, writer) = (&mut readers[round / 4 % 4], &mut writers[round % 4]);
+        let key = format!("key:{round}");
+        reader.call(&["SUBSCRIBE", "__keyevent@0__:set"]);
+        for (command, reply) in [("PING", "pong"), ("UNSUBSCRIBE", "unsubscribe")] {
+            writer.call(&["SET", &key, "1"]);
+            reader.send(&[command.as_bytes()]);
+            assert_eq!(next(reader), ["message", &key]);
+            assert_eq!(next(reader)[0], reply);
+        }
+    }
+}
+
+#[test]
+fn lost_events_close_only_their_subscribers() {
+    // One command causes more bytes of events than a core queues.
+    let node = node_with_events("Eg$");
+    let [mut writer, mut deletions, mut by_name, mut by_pattern] = connect_four(&node);
+    let keys = Vec::from_iter((0..1200).map(|nth| format!("{{a}}{nth}{}", "k".repeat(60_000))));
+    keys.iter().for_each(|key| drop(writer.call(&["SET", key, "1"])));
+    deletions.call(&["SUBSCRIBE", "__keyevent@0__:del"]);
+    by_name.call(&["SUBSCRIBE", "__keyevent@0__:set"]);
+    by_pattern.call(&["PSUBSCRIBE", "__keyevent@*__:set"]);
+    let request = Vec::from_iter(["DEL"].into_iter().chain(keys.iter().map(String::as_str)));
+    assert_eq!(writer.call(&request), RespValue::Integer(1200));
+    assert!(keys.iter().any(|_| deletions.reply().is_err()));
+    writer.call(&["SET", "last", "1"]);
+    assert_eq!([next(&mut by_name), next(&mut by_pattern)].map(|[_, key]| key), ["last"; 2]);
+}
+
+#[test]
+fn a_full_sync_publishes_no_events() {
+    // The replica's first event is that of a later write.
+    let (primary, replica) = (node_with_events(""), node_with_events("EA"));
+    let mut writer = RawClient::connect(primary.address());
+    let [mut admin, mut reader, ..] = connect_four(&replica);
+    writer.call(&["MSET", "a", "1", "b", "2", "c", "3", "d", "4"]);
+    reader.call(&["PSUBSCRIBE", "__keyevent@0__:*"]);
+    admin.call(&["REPLICAOF", "127.0.0.1", &primary.address().port().to_string()]);
+    eagle_tests::wait::wait_until("it has synced", || {
+        admin.call(&["DBSIZE"]) == RespValue::Integer(4)
+    });
+    writer.call(&["SET", "later", "1"]);
+    assert_eq!(next(&mut reader), ["pmessage", "later"]);
+}
