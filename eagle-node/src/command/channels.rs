@@ -104,8 +104,8 @@ fn publish_message(
         return Ok(StartOutcome::RetryLater);
     }
     let (channel, message) = (&call.args[1], &call.args[2]);
-    if !core.config().cluster.is_enabled {
-        // In a cluster, other nodes receive the message by a different path. Otherwise it is sent
+    if !core.config().cluster.is_enabled || subscription_kind == SubscriptionKind::Shard {
+        // In a cluster, all nodes receive a `PUBLISH` by a different path. Other messages are sent
         // to replicas, as part of the client's transaction if there is one.
         let args = [call.spec.name.as_bytes(), channel, message];
         let transaction = call.session.keys_are_locked().then_some(call.session.conn);

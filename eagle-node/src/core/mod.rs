@@ -402,6 +402,13 @@ impl Core {
     /// a thread knows that a core has seen it once that core has ended a turn.
     fn refresh_node_state(&mut self) {
         let is_loading = self.shared.loading.is_loading();
+        if self.engine.is_node_loading
+            && !is_loading
+            && self.cluster().is_some()
+            && !self.config.replica.is_primary()
+        {
+            self.close_shard_subscribers();
+        }
         // The recovery of a flush may have replaced the definitions.
         if std::mem::replace(&mut self.engine.is_node_loading, is_loading)
             && self.shared.index_definitions.load().version()

@@ -11,6 +11,7 @@ use eagle_shard::slot::SlotId;
 use eagle_tests::{
     cluster::{CLUSTER_TIMEOUT, TestCluster, text},
     raw_client::RawClient,
+    wait::wait_until,
 };
 
 const SETTINGS: [&str; 4] = ["--pool", "none", "--shards", "2"];
@@ -165,4 +166,26 @@ fn a_shard_channel_moves_with_its_slot() {
     let mut new = subscriber(&cluster, to, &["SSUBSCRIBE", "news"]);
     assert_eq!(cluster.connect(to).call(&["SPUBLISH", "news", "second"]), RespValue::Integer(1));
     assert_eq!(message(&mut new), "second");
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn a_replica_serves_the_shard_channels_of_its_primary() {
+    // Of the three primaries and their replicas, two accept the channel, and both deliver.
+    let cluster = TestCluster::start(6, &SETTINGS);
+    cluster.create_with_replicas(1);
+    let is_replica = |node: usize| cluster.info_field(node, "role") == "slave";
+    wait_until("the replicas have synced", || {
+        (0..6).filter(|node| is_replica(*node) && cluster.is_link_up(*node)).count() == 3
+    });
+    let mut subscribers = Vec::new();
+    wait_until("a primary and its replica accept the channel", || {
+        subscribers = Vec::from_iter((0..6).map(|node| (node, cluster.connect(node))));
+        subscribers
+            .retain_mut(|(_, it)| matches!(it.call(&["SSUBSCRIBE", "a"]), RespValue::Array(_)));
+        subscribers.len() == 2
+    });
+    let (primary, _) = subscribers.iter().find(|(node, _)| !is_replica(*node)).expect("a primary");
+    assert_eq!(cluster.connect(*primary).call(&["SPUBLISH", "a", "hi"]), RespValue::Integer(1));
+    subscribers.iter_mut().for_each(|(_, it)| assert_eq!(message(it), "hi"));
 }

@@ -140,7 +140,7 @@ fn a_replica_serves_reads_after_readonly() {
                 ("MGET {foo}1 {foo}2", "*2\r\n$-1\r\n$-1"),
                 ("MGET foo b", CROSS_SLOT),
                 ("SET foo 1", MOVED),
-                ("SSUBSCRIBE foo", MOVED),
+                ("SPUBLISH foo x", MOVED),
                 ("EVAL return(redis.call('get',KEYS[1])) 1 foo", "$-1"),
                 ("EVAL_RO return(redis.call('get',KEYS[1])) 1 foo", "$-1"),
                 ("EVAL_RO return(redis.call('get','{foo}1')) 1 foo", "$-1"),

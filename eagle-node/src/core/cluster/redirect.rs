@@ -178,8 +178,11 @@ impl SlotView {
     /// Whether this node, as a replica, serves the command's reads on a slot.
     fn allows_replica_read(&self, spec: &CommandSpec, slot: SlotId, slot_check: SlotCheck) -> bool {
         self.replicated_slots.as_ref().is_some_and(|slots| slots.contains(slot))
-            && matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. })
-            && spec.shard_channels.is_empty()
+            && match spec.shard_channels {
+                [] => matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. }),
+                // As in Redis, a subscriber needs no `READONLY`.
+                _ => spec.allowed_when_subscribed,
+            }
     }
 
     /// Installs a new view. Returns whether the topology is unchanged.
@@ -476,10 +479,13 @@ impl Core {
         }
     }
 
-    /// Whether this node owns the slot.
-    pub(crate) fn is_slot_owner(&self, slot: SlotId) -> bool {
+    /// Whether this node or its primary owns the slot.
+    pub(crate) fn has_slot(&self, slot: SlotId) -> bool {
         let view = self.slot_view.as_ref().and_then(|slots| slots.view.as_ref());
-        view.is_none_or(|view| view.topology.owner(slot) == Some(view.me))
+        view.is_none_or(|view| {
+            let primary = view.topology.group_of(view.me).map_or(view.me, |group| group.primary);
+            view.topology.owner(slot) == Some(primary)
+        })
     }
 
     /// This core's view of the cluster, and whether the node serves keys. `None` in a failover

@@ -209,6 +209,14 @@ impl Core {
         self.close_lagging_clients(clients);
     }
 
+    /// Closes the subscribers to shard channels, because a cluster's replica gets their messages in
+    /// its primary's stream, of which a full sync skips a part.
+    pub(crate) fn close_shard_subscribers(&mut self) {
+        let table = &self.ongoing.channels.tables[SubscriptionKind::Shard as usize];
+        let clients: AHashSet<_> = table.values().flatten().copied().collect();
+        clients.into_iter().for_each(|conn| self.kill_client(conn, false));
+    }
+
     /// Closes clients whose push messages were dropped, so that none sees a gap.
     pub(super) fn close_lagging_clients(&mut self, clients: impl IntoIterator<Item = ConnId>) {
         for conn in clients {
@@ -218,11 +226,11 @@ impl Core {
         }
     }
 
-    /// Ends the subscriptions to shard channels whose slots have moved to another node, and
+    /// Ends the subscriptions to shard channels whose slots have moved to another group, and
     /// notifies the clients.
     pub(crate) fn unsubscribe_foreign_channels(&mut self) {
         let all = self.ongoing.channels.tables[SubscriptionKind::Shard as usize].iter();
-        let foreign = all.filter(|(name, _)| !self.is_slot_owner(SlotId::of(name)));
+        let foreign = all.filter(|(name, _)| !self.has_slot(SlotId::of(name)));
         let foreign: Vec<_> =
             foreign.map(|(name, clients)| (name.clone(), clients.clone())).collect();
         for (name, clients) in foreign {
