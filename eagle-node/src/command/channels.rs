@@ -127,6 +127,9 @@ fn publish_message(
 }
 
 fn publish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if core.waits_for_cluster_bus(call.session, call.args.bytes_len(), call.now) {
+        return Ok(StartOutcome::Waits);
+    }
     publish_message(core, call, SubscriptionKind::Channel)
 }
 

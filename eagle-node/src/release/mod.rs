@@ -110,6 +110,11 @@ impl FeatureVersion {
         self.formats().cluster >= 4
     }
 
+    /// Whether nodes tell each other of lost pub/sub messages.
+    pub(crate) fn allows_loss_notices(self) -> bool {
+        self.formats().cluster >= 4
+    }
+
     pub(crate) fn is_first(&self) -> bool {
         *self == Self::FIRST
     }

@@ -2,6 +2,7 @@
 //! channel belongs to the owner of its slot.
 
 use std::{
+    io::ErrorKind,
     thread,
     time::{Duration, Instant},
 };
@@ -81,19 +82,15 @@ fn a_message_reaches_the_clients_of_all_nodes() {
 #[ignore = "needs redis-cli"]
 fn a_node_that_does_not_read_holds_up_nobody() {
     // One node is suspended while more is published than its link may buffer. The others receive
-    // everything, and the suspended node recovers when it resumes.
-    /// The kernel may close a link whose peer has not read for this long.
-    const LINK_TIMEOUT: Duration = Duration::from_secs(3);
+    // everything. When it resumes, the suspended node closes its subscriber, and serves new ones.
     const MEGABYTES: usize = 96;
     let cluster = TestCluster::start(3, &SETTINGS);
     cluster.create(3);
     let mut reads = subscriber(&cluster, 1, &["SUBSCRIBE", "news"]);
     let mut stopped = subscriber(&cluster, 2, &["SUBSCRIBE", "news"]);
     let (mut publisher, long) = (cluster.connect(0), vec![b'x'; 1 << 20]);
-    // Messages are not queued for a node until it is connected.
     publisher.command(&[b"PUBLISH", b"news", b"first"]);
     assert_eq!([&mut reads, &mut stopped].map(message), ["first", "first"]);
-    let started = Instant::now();
     cluster.nodes[2].process.signal("STOP");
     for _ in 0..MEGABYTES {
         assert_eq!(publisher.command(&[b"PUBLISH", b"news", &long]), RespValue::Integer(0));
@@ -101,22 +98,19 @@ fn a_node_that_does_not_read_holds_up_nobody() {
     }
     let field = "total_cluster_links_buffer_limit_exceeded";
     let info = text(&publisher.call(&["CLUSTER", "INFO"]));
-    assert!(info.contains(field), "{info}");
-    if info.contains(&format!("{field}:0")) {
-        // Nothing is queued for a closed link.
-        assert!(started.elapsed() >= LINK_TIMEOUT, "the queue has no limit: {info}");
-    } else {
-        assert!(cluster.nodes[0].process.wait_for_log("so messages for it are dropped"));
-    }
+    assert!(info.contains(field) && !info.contains(&format!("{field}:0")), "{info}");
     cluster.nodes[2].process.signal("CONT");
-    let (deadline, mut back) =
-        (Instant::now() + CLUSTER_TIMEOUT, subscriber(&cluster, 2, &["SUBSCRIBE", "b"]));
-    while back.has_no_input() {
-        assert!(Instant::now() < deadline, "{}", cluster.nodes[0].process.log());
-        publisher.command(&[b"PUBLISH", b"b", b"back"]);
-        thread::sleep(Duration::from_millis(20));
-    }
-    assert_eq!(message(&mut back), "back");
+    let end = std::iter::repeat_with(|| stopped.reply()).find_map(Result::err).expect("an error");
+    assert!(!matches!(end.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{end}");
+    // It may learn of several losses.
+    wait_until("a new subscriber gets a message", || {
+        let mut back = cluster.connect(2);
+        back.send(&[b"SUBSCRIBE", b"b"]);
+        back.reply().is_ok() && {
+            publisher.command(&[b"PUBLISH", b"b", b"back"]);
+            back.reply().is_ok()
+        }
+    });
 }
 
 #[test]
@@ -188,4 +182,20 @@ fn a_replica_serves_the_shard_channels_of_its_primary() {
     let (primary, _) = subscribers.iter().find(|(node, _)| !is_replica(*node)).expect("a primary");
     assert_eq!(cluster.connect(*primary).call(&["SPUBLISH", "a", "hi"]), RespValue::Integer(1));
     subscribers.iter_mut().for_each(|(_, it)| assert_eq!(message(it), "hi"));
+}
+
+#[test]
+fn a_restarted_node_gets_the_messages_since_its_start() {
+    // The link to it has failed just before, and waits for its next attempt.
+    let mut cluster = TestCluster::start(3, &SETTINGS);
+    (1..3).for_each(|node| cluster.meet(0, node));
+    cluster.await_agreement();
+    let mut publisher = cluster.connect(0);
+    cluster.nodes[1].process.signal("KILL");
+    cluster.nodes[1].process.wait(CLUSTER_TIMEOUT).expect("it ends");
+    publisher.call(&["PUBLISH", "other", "nobody listens"]);
+    cluster.nodes[1].start_again();
+    let mut reader = subscriber(&cluster, 1, &["SUBSCRIBE", "news"]);
+    publisher.call(&["PUBLISH", "news", "first"]);
+    assert_eq!(message(&mut reader), "first");
 }

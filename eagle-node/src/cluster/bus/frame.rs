@@ -77,6 +77,11 @@ pub enum BusFrame {
     },
     /// The reply to a search request.
     SearchReply(Vec<u8>),
+    /// Published messages for the receiver were lost.
+    MessagesLost {
+        /// How many whole seconds ago the newest of them was published.
+        age_s: u64,
+    },
 }
 
 /// The reason why a frame is rejected. The connection is then closed.
@@ -125,7 +130,13 @@ impl BusFrame {
             Self::Publish(_) => TrafficKind::Publish,
             Self::Search { .. } => TrafficKind::Search,
             Self::SearchReply(_) => TrafficKind::SearchResponse,
+            Self::MessagesLost { .. } => TrafficKind::MessagesLost,
         }
+    }
+
+    /// Whether it concerns published messages.
+    pub(super) fn is_for_subscribers(&self) -> bool {
+        matches!(self, Self::Publish(_) | Self::MessagesLost { .. })
     }
 
     /// Encodes the frame.
@@ -138,6 +149,10 @@ impl BusFrame {
         let encoded;
         let payload = match self {
             Self::Publish(bytes) | Self::SearchReply(bytes) => bytes,
+            Self::MessagesLost { age_s } => {
+                encoded = age_s.to_le_bytes().to_vec();
+                &encoded
+            }
             Self::Search { topology, request } => {
                 encoded = [&topology.to_le_bytes()[..], request].concat();
                 &encoded
@@ -235,6 +250,10 @@ impl FrameHeader {
                 _ => Err(FrameError::Payload("it does more than search".to_owned())),
             },
             TrafficKind::SearchResponse => Ok(BusFrame::SearchReply(payload.to_vec())),
+            TrafficKind::MessagesLost => match payload.first_chunk() {
+                Some(age_s) => Ok(BusFrame::MessagesLost { age_s: u64::from_le_bytes(*age_s) }),
+                None => Err(FrameError::Payload("it is too short".to_owned())),
+            },
         }
     }
 }
@@ -312,9 +331,9 @@ mod tests {
         let publish = BusFrame::Publish([PUBLISH_PREFIX, b"$1\r\na\r\n$2\r\n\r\n\r\n"].concat());
         let request = b"*2\r\n$7\r\n#search\r\n$1\r\n*\r\n".to_vec();
         let search = BusFrame::Search { topology: 9, request };
-        for frame in
-            [raft, heartbeat.clone(), BusFrame::Request(ClusterRequest::Status), publish, search]
-        {
+        let (status, lost) =
+            (BusFrame::Request(ClusterRequest::Status), BusFrame::MessagesLost { age_s: 3 });
+        for frame in [raft, heartbeat.clone(), status, publish, search, lost] {
             let bytes = frame.encode(7);
             assert_eq!(read(&bytes), Ok((7, frame)));
             for bit in 32..bytes.len() * 8 {

@@ -29,11 +29,12 @@ use crate::{
 };
 
 /// How long an idle connection stays open.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for sending a frame.
-const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between connection attempts, which doubles from the first value to the second.
-const RECONNECT_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+pub(super) const RECONNECT_DELAYS: [Duration; 2] =
+    [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// The state of a link.
 #[derive(Debug, Default)]

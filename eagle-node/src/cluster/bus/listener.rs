@@ -202,7 +202,7 @@ async fn serve(
                 continue;
             }
             (BusFrame::Search { .. }, _) if access != PeerAccess::Full => return Ok(()),
-            (BusFrame::Publish(_), _) if access != PeerAccess::Full => continue,
+            (frame, _) if frame.is_for_subscribers() && access != PeerAccess::Full => continue,
             // It may be a new member, which this node has yet to learn of.
             (_, Some(node)) if !bus.admission.takes_frame(access, cluster) => {
                 ControlEvent::NodeConnection(node, false)
@@ -217,8 +217,8 @@ async fn serve(
                 bus.addresses.record(from.clone(), remote.ip(), port);
                 ControlEvent::Heartbeat { cluster, node, from, node_status: status }
             }
-            (BusFrame::Publish(commands), Some(node)) => {
-                core_link.publish(node, &commands).await;
+            (frame @ (BusFrame::Publish(_) | BusFrame::MessagesLost { .. }), Some(node)) => {
+                core_link.relay(node, frame).await;
                 continue;
             }
             (BusFrame::Search { topology, request }, Some(node)) => {

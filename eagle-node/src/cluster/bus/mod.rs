@@ -10,6 +10,7 @@ mod handshake;
 pub(super) mod identity;
 pub(super) mod links;
 pub(super) mod listener;
+mod message_link;
 mod proofs;
 pub(super) mod relay;
 mod requests;

@@ -5,10 +5,10 @@
 //! older release, which closes a link on a frame of unknown kind, keeps receiving Raft messages.
 //! `LoopbackListeners` opens in-process client connections to this node's own cores.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use eagle_resp::value::frame_len;
+use eagle_resp::{encode, value::frame_len};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{frame::BusFrame, links::BusLinks};
+use super::{connection::BusOptions, frame::BusFrame, message_link::MessageLink};
 use crate::{
     client::LoopbackListeners,
     cluster::{NodeAddress, driver::bus_address_of},
@@ -33,10 +33,11 @@ const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Sends the cores' published messages to all other nodes, forever.
 pub(crate) async fn broadcast_published(
     mut published: UnboundedReceiver<Vec<u8>>,
-    mut links: BusLinks,
+    bus: BusOptions,
     shared: Arc<SharedState>,
 ) {
     let (mut version, mut me, mut others) = (u64::MAX, None, Vec::new());
+    let mut links = BTreeMap::new();
     while let Some(commands) = published.recv().await {
         let bytes = commands.len() as u64;
         if version != shared.cluster.version() {
@@ -47,12 +48,15 @@ pub(crate) async fn broadcast_published(
             let node_id = view.map(|view| view.me);
             let is_same_node = std::mem::replace(&mut me, node_id) == node_id;
             others.sort_unstable();
-            links.retain(|address| is_same_node && others.binary_search(address).is_ok());
+            links.retain(|address, _| is_same_node && others.binary_search(address).is_ok());
         }
         // The cluster ID is 0: the receiver checks the sender's node ID instead.
         let frame = Bytes::from(BusFrame::Publish(commands).encode(0));
         for address in &others {
-            links.send(address, frame.clone());
+            if !links.contains_key(address) {
+                links.insert(address.clone(), MessageLink::open(address, &bus, &shared));
+            }
+            links.get_mut(address).expect("it is open").send(frame.clone()).await;
         }
         // Frees the space that the core reserved in the bounded queue.
         shared.cluster.traffic.unqueue(bytes);
@@ -61,7 +65,8 @@ pub(crate) async fn broadcast_published(
 
 /// The addresses of the other nodes.
 fn peer_addresses(view: &ClusterView) -> Vec<NodeAddress> {
-    view.topology.nodes().filter(|node| node.id != view.me).map(bus_address_of).collect()
+    let others = view.topology.nodes().filter(|node| node.id != view.me);
+    others.map(bus_address_of).filter(|it| !it.host.is_empty() && it.port != 0).collect()
 }
 
 /// The entry point for messages from other nodes.
@@ -88,9 +93,17 @@ impl InboundRelay {
 }
 
 impl CoreLink {
-    /// Passes another node's published messages to a core. If the core is busy this waits, and so
-    /// does the other node.
-    pub(crate) async fn publish(&mut self, from: NodeId, commands: &[u8]) {
+    /// Handles another node's frame for subscribers. If the core is busy this waits, and so does
+    /// the other node.
+    pub(crate) async fn relay(&mut self, from: NodeId, frame: BusFrame) {
+        match frame {
+            BusFrame::Publish(commands) => self.publish(from, &commands).await,
+            BusFrame::MessagesLost { age_s } => self.close_subscribers(from, age_s).await,
+            other => unreachable!("a {} frame is not for subscribers", other.kind().name()),
+        }
+    }
+
+    async fn publish(&mut self, from: NodeId, commands: &[u8]) {
         let shared = &self.inbound.shared;
         let is_member =
             shared.cluster.view().is_some_and(|view| view.topology.node(from).is_some());
@@ -106,6 +119,15 @@ impl CoreLink {
             // The node is shutting down.
             self.publish_stream = None;
         }
+    }
+
+    /// Closes the subscribers that were connected so many seconds ago, when another node published
+    /// a message that is lost. Its later messages follow that.
+    async fn close_subscribers(&mut self, from: NodeId, age_s: u64) {
+        let seconds = age_s.to_string();
+        let args = ["CLIENT", "KILL", "TYPE", "pubsub", "MAXAGE", &seconds].map(str::as_bytes);
+        // `MAXAGE` must not be 0.
+        self.publish(from, &encode(&args[..if age_s == 0 { 4 } else { 6 }])).await;
     }
 
     /// Lets a core answer another node's search request, once this node knows the same topology

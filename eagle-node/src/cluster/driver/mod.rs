@@ -193,8 +193,7 @@ fn spawn_bus_tasks(
 ) -> (PublishSender, UnboundedSender<PendingSearch>) {
     let ((publish_sender, published), (searches, search_receiver)) =
         (unbounded_channel(), unbounded_channel());
-    let links = BusLinks::new(bus.clone(), events.clone());
-    runtime.spawn(relay::broadcast_published(published, links, Arc::clone(&inbound.shared)));
+    runtime.spawn(relay::broadcast_published(published, bus.clone(), Arc::clone(&inbound.shared)));
     runtime.spawn(SearchClient::new(bus.clone(), inbound.clone()).serve(search_receiver));
     runtime.spawn(listener::serve_port(listeners, bus.clone(), events.clone(), inbound.clone()));
     (publish_sender, searches)

@@ -8,13 +8,35 @@
 //!
 //! - A client's messages stay in order, because they take a single path to each node.
 //! - The reply counts the subscribers on this node.
-//! - Messages for a node that does not read are dropped, as for a client that does not read.
+//! - Publishers wait while the cluster thread is behind. A node that has missed messages closes its
+//!   subscribers (`cluster::bus::message_link`).
 
 use eagle_resp::encode_into;
 
-use crate::core::{Core, connection::Session, event::CoreActions};
+use crate::{
+    core::{Core, connection::Session, event::CoreActions},
+    origin::TurnTime,
+};
 
 impl Core {
+    /// Whether a message of this size must wait for the cluster thread. If so, stops the session.
+    /// Messages from other nodes never wait, or two nodes could wait for each other.
+    pub(crate) fn waits_for_cluster_bus(
+        &mut self,
+        session: &mut Session,
+        bytes: usize,
+        now: TurnTime,
+    ) -> bool {
+        let bytes = (self.ongoing.cluster_broadcast.len() + bytes) as u64;
+        let waits = self.slot_view.is_some()
+            && !session.is_internal()
+            && !self.shared.cluster.traffic.has_space_for(bytes);
+        if waits {
+            self.ongoing.retry_session_soon(session, now);
+        }
+        waits
+    }
+
     /// Forwards a client's message to the other cluster nodes. The cluster thread delivers the
     /// messages of other nodes through an internal session. Those are not forwarded again.
     pub(crate) fn broadcast_to_cluster(
@@ -37,9 +59,7 @@ impl Core {
             return;
         }
         let bytes = std::mem::take(&mut self.ongoing.cluster_broadcast);
-        // They are dropped if too many bytes already wait for the cluster thread.
-        if self.shared.cluster.traffic.queue(bytes.len() as u64) {
-            actions.cluster_broadcast.push(bytes);
-        }
+        self.shared.cluster.traffic.queue(bytes.len() as u64);
+        actions.cluster_broadcast.push(bytes);
     }
 }

@@ -23,11 +23,13 @@ pub enum TrafficKind {
     Search,
     /// The response to a search request.
     SearchResponse,
+    /// A notice that pub/sub messages were lost.
+    MessagesLost,
 }
 
 impl TrafficKind {
     /// All kinds, in discriminant order.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Raft,
         Self::Ping,
         Self::MembershipRequest,
@@ -35,6 +37,7 @@ impl TrafficKind {
         Self::Publish,
         Self::Search,
         Self::SearchResponse,
+        Self::MessagesLost,
     ];
 
     /// The kind with this discriminant.
@@ -54,6 +57,7 @@ impl TrafficKind {
             Self::Publish => "publish",
             Self::Search => "search",
             Self::SearchResponse => "found",
+            Self::MessagesLost => "lost",
         }
     }
 }
@@ -84,7 +88,7 @@ pub struct BusTraffic {
     pub sent: MessageCounts,
     /// Messages that this node has received.
     pub received: MessageCounts,
-    /// Messages that were dropped because the queue was full.
+    /// Messages that were dropped because a node did not read them.
     pub dropped: AtomicU64,
     queued: AtomicU64,
 }
@@ -97,15 +101,14 @@ pub fn can_enqueue(bytes: u64, before: u64) -> bool {
 }
 
 impl BusTraffic {
-    /// Accounts for bytes sent from a core to the cluster thread. Returns false if there are too
-    /// many, in which case they must not be sent.
-    pub fn queue(&self, bytes: u64) -> bool {
-        let fits = can_enqueue(bytes, self.queued.fetch_add(bytes, Ordering::AcqRel));
-        if !fits {
-            self.unqueue(bytes);
-            self.dropped.fetch_add(1, Ordering::Relaxed);
-        }
-        fits
+    /// Whether the cluster thread has space for so many more bytes from a core.
+    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
+        can_enqueue(bytes, self.queued.load(Ordering::Acquire))
+    }
+
+    /// Accounts for bytes sent from a core to the cluster thread.
+    pub fn queue(&self, bytes: u64) {
+        self.queued.fetch_add(bytes, Ordering::AcqRel);
     }
 
     /// Records that the thread has consumed this many bytes.
@@ -120,12 +123,13 @@ mod tests {
 
     #[test]
     fn a_queue_takes_one_long_message_or_many_short_ones() {
-        // A rejected message leaves no bytes in the queue, and is counted.
+        // A longer one than the limit leaves no space until it is consumed.
         let traffic = BusTraffic::default();
-        assert!(traffic.queue(QUEUED_BYTES_MAX * 2));
-        assert!(!traffic.queue(1));
+        assert!(traffic.has_space_for(QUEUED_BYTES_MAX * 2));
+        traffic.queue(QUEUED_BYTES_MAX * 2);
+        assert!(!traffic.has_space_for(1));
         traffic.unqueue(QUEUED_BYTES_MAX * 2);
-        assert!(traffic.queue(QUEUED_BYTES_MAX - 1) && traffic.queue(1) && !traffic.queue(1));
-        assert_eq!(traffic.dropped.load(Ordering::Relaxed), 2);
+        traffic.queue(QUEUED_BYTES_MAX - 1);
+        assert!(traffic.has_space_for(1) && !traffic.has_space_for(2));
     }
 }
