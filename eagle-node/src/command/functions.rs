@@ -104,7 +104,7 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn load(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut replaces, last) = (false, call.args.len() - 1);
     for option in call.args.iter().take(last).skip(2) {
         if !is_keyword(option, "REPLACE") {
@@ -114,10 +114,11 @@ fn load(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
         }
         replaces = true;
     }
-    Ok(begin_change(call.session, || LibraryChange::Load {
+    let origin = origin_of(call.session);
+    Ok(begin_change(core, call.session, || LibraryChange::Load {
         source: call.args[last].to_vec(),
         replaces,
-        origin: origin_of(call.session),
+        origin,
     }))
 }
 
@@ -125,11 +126,11 @@ fn load_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mu
     reply.bulk(parse_library_name(&call.args[call.args.len() - 1]).unwrap_or_default().as_bytes());
 }
 
-fn delete(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    Ok(begin_change(call.session, || LibraryChange::Delete { name: call.args[2].to_vec() }))
+fn delete(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(begin_change(core, call.session, || LibraryChange::Delete { name: call.args[2].to_vec() }))
 }
 
-fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
         (3, Some(arg)) if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
@@ -139,10 +140,10 @@ fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
             return Ok(StartOutcome::Replied);
         }
     }
-    Ok(begin_change(call.session, || LibraryChange::Flush))
+    Ok(begin_change(core, call.session, || LibraryChange::Flush))
 }
 
-fn restore(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 4 {
         reply_subcommand_arity_error(call, "FUNCTION");
         return Ok(StartOutcome::Replied);
@@ -158,10 +159,11 @@ fn restore(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
             return Err(Error::Message(INVALID_POLICY));
         }
     };
-    Ok(begin_change(call.session, || LibraryChange::Restore {
+    let origin = origin_of(call.session);
+    Ok(begin_change(core, call.session, || LibraryChange::Restore {
         payload: call.args[2].to_vec(),
         policy,
-        origin: origin_of(call.session),
+        origin,
     }))
 }
 
@@ -174,10 +176,15 @@ fn origin_of(session: &Session) -> LibraryOrigin {
 }
 
 /// Changes and persists the libraries in a background job; all cores then reload them.
-fn begin_change(session: &Session, make_change: impl FnOnce() -> LibraryChange) -> StartOutcome {
+fn begin_change(
+    core: &mut Core,
+    session: &mut Session,
+    make_change: impl FnOnce() -> LibraryChange,
+) -> StartOutcome {
     // `LockAllAndRestart` locks all keys and calls this again, with `keys_are_locked` true.
     if session.keys_are_locked() {
-        StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change()))
+        let enclosing = core.enclose_library_change(session);
+        StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change(), enclosing))
     } else {
         StartOutcome::LockAllAndRestart
     }

@@ -58,8 +58,10 @@ pub enum JobTask {
     FinalizeUpgrade,
     /// Change users or scripts on all nodes of the cluster or failover group.
     Share(SharedChange),
-    /// Change the function libraries, and persist them.
-    ChangeLibraries(LibraryChange),
+    /// Change the function libraries, and persist them, alone or as a part of this transaction.
+    ChangeLibraries(LibraryChange, Option<TransactionId>),
+    /// Persist the libraries of a transaction that has committed.
+    CommitLibraries,
     /// Change the definitions of search indexes with a command, and persist them.
     ChangeIndexDefinitions(OwnedArgs),
     /// Record that a flush is about to commit, alone or within this transaction.

@@ -305,9 +305,10 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
             tracing::warn!("the users could not be written to {}: {error}", config.aclfile);
             JobError::SaveUsers
         }),
-        JobTask::ChangeLibraries(change) => {
-            functions::change(shared, change).map_err(JobError::Libraries)
+        JobTask::ChangeLibraries(change, enclosing) => {
+            functions::change(shared, change, *enclosing).map_err(JobError::Libraries)
         }
+        JobTask::CommitLibraries => functions::commit_change(shared).map_err(JobError::Libraries),
         JobTask::LoadUsers(author) => shared.change_config(|current| {
             author.check(&current.acl)?;
             users::load(current).map_err(JobError::LoadUsers)

@@ -313,6 +313,7 @@ pub(super) fn open_pools(
     }
     let (mut pools, mut run_id) = (Vec::from_iter((0..cores).map(|_| None)), 0);
     if let Some(pool_set) = pool_set {
+        functions::recover_change(config)?;
         run_id = pool_set.begin_run(config, &plan, pool_id)?;
         let shard = core_config(CoreId(0), config, params, None).shard;
         let layout = (params, &config.colocated_patterns[..]);

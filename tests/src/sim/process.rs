@@ -163,7 +163,7 @@ impl SimNode {
                 job.run();
                 Ok(())
             }
-            JobTask::ChangeLibraries(change) => {
+            JobTask::ChangeLibraries(change, _) => {
                 let after = shared.libraries.load().apply_change(change);
                 let after = Arc::new(after.map_err(|line| format!("ERR {line}"))?);
                 shared.libraries.update(|_| Ok(after.clone()))

@@ -1,7 +1,7 @@
 //! Tests functions and scripts in the real binary: what survives a crash, and how a script affects
 //! other clients.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use eagle_resp::RespValue;
 use eagle_tests::{
@@ -317,5 +317,42 @@ fn a_variable_of_a_library_has_one_value() {
             numbers.sort_unstable();
             assert_eq!(numbers, Vec::from_iter(1..=160));
         }
+    }
+}
+
+#[test]
+fn a_crash_keeps_a_library_only_with_the_writes_of_its_transaction() {
+    // It comes within the transaction, or after it. A directory in place of the libraries' file
+    // leaves them pending after the commit, as a crash at that moment does.
+    const ENDLESS: &str = "redis.log(redis.LOG_WARNING, 'it runs') while true do end";
+    let doubling = LIBRARY.replace("args[1]", "2 * args[1]");
+    for (shards, moment) in ["1", "4"].into_iter().flat_map(|it| [(it, 0), (it, 1), (it, 2)]) {
+        let mut node = ServerProcess::eagledb(&["--shards", shards]);
+        let (dir, mut conn) = (node.dir_handle(), RawClient::connect(node.address()));
+        let [file, aside] = ["eagle.functions", "aside"].map(|name| dir.path().join(name));
+        conn.call(&["FUNCTION", "LOAD", LIBRARY]);
+        conn.call(&["MULTI"]);
+        conn.call(&["FUNCTION", "LOAD", "REPLACE", &doubling]);
+        conn.call(&["SET", "n", "10"]);
+        if moment == 0 {
+            conn.call(&["EVAL", ENDLESS, "0"]);
+        } else if moment == 1 {
+            fs::rename(&file, &aside).and_then(|()| fs::create_dir(&file)).expect("a directory");
+        }
+        conn.send(&[b"EXEC"]);
+        assert!(if moment == 0 {
+            node.wait_for_log("it runs")
+        } else {
+            conn.reply().is_ok() == (moment == 2)
+        });
+        node.signal("KILL");
+        node.wait(Duration::from_secs(60)).expect("it ends");
+        if moment == 1 {
+            fs::remove_dir(&file).and_then(|()| fs::rename(&aside, &file)).expect("the old file");
+        }
+        let node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", shards]);
+        let sum = RawClient::connect(node.address()).call(&["FCALL", "add", "1", "n", "1"]);
+        assert_eq!(sum, RespValue::Integer(if moment == 0 { 1 } else { 12 }), "{shards} {moment}");
+        assert!(!dir.path().join("eagle.functions-pending").exists());
     }
 }

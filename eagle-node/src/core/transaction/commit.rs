@@ -54,6 +54,22 @@ impl Core {
         }
     }
 
+    /// Makes a change of the libraries a part of the session's `EXEC`, if that has other commands
+    /// and is logged. Returns the ID by which a start after a crash decides on it.
+    pub(crate) fn enclose_library_change(
+        &mut self,
+        session: &mut Session,
+    ) -> Option<TransactionId> {
+        let exec =
+            session.transaction.as_mut().filter(|it| it.is_exec() && it.contents.count > 1)?;
+        self.shared.libraries_file.as_ref()?;
+        let id = self.engine.transaction_id(session.conn)?;
+        exec.has_pending_libraries = true;
+        // Otherwise its writes might need no markers.
+        self.enlist_shard(self.id, session.conn);
+        Some(id)
+    }
+
     /// Called when a shard has dropped a response. An `EXEC` or a script goes on without that
     /// command, so it must not commit. The shard cannot prepare, even if it has only read.
     #[cold]
@@ -103,7 +119,8 @@ impl Core {
             (session.conn, self.engine.durability_level(session.options.durability));
         let writers = self.engine.writers(conn).cloned().unwrap_or_default();
         let has_flushed = self.ongoing.flushing_client == Some(conn);
-        if has_flushed || writers.iter().any(|shard| shard != self.id.0) {
+        let has_libraries = session.transaction.as_ref().is_some_and(|it| it.has_pending_libraries);
+        if has_flushed || has_libraries || writers.iter().any(|shard| shard != self.id.0) {
             // They may have stored unwritten data of this shard, whose reads do not wait.
             if self.engine.gate.is_dirty(DurabilityLevel::Written)
                 && (session.replies.is_muted()
@@ -112,9 +129,12 @@ impl Core {
             {
                 self.enlist_shard(self.id, conn);
             }
+            // Their file is synced, so a power failure must not undo the writes either.
+            let durability = if has_libraries { DurabilityLevel::Synced } else { durability };
             let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
             let index = self.ongoing.fan_outs.add(conn, meta);
-            let state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
+            let mut state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
+            state.has_pending_libraries = has_libraries;
             if has_flushed {
                 return flush::commit_enclosing(self, index, state, now);
             }

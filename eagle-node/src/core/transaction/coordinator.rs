@@ -65,6 +65,8 @@ pub(crate) struct TransactionState {
     pub(super) work: TransactionWork,
     /// Set for a flush that has yet to persist the definitions of the search indexes.
     flush: Option<FlushStep>,
+    /// It has changed the function libraries, which are stored after its commit.
+    pub(super) has_pending_libraries: bool,
 }
 
 /// The stage of a transaction.
@@ -95,7 +97,15 @@ impl TransactionState {
     /// A transaction that has locked nothing yet.
     pub(super) fn new(locks: LockedKeys, is_two_phase: bool, work: TransactionWork) -> Box<Self> {
         let stage = TransactionStage::Locking;
-        Box::new(Self { locks, is_nested: false, is_two_phase, stage, work, flush: None })
+        Box::new(Self {
+            locks,
+            is_nested: false,
+            is_two_phase,
+            stage,
+            work,
+            flush: None,
+            has_pending_libraries: false,
+        })
     }
 
     /// Whether the next step is another bounded slice of work on one shard, which only starts at
@@ -191,6 +201,9 @@ impl Core {
     fn conclude_transaction(&mut self, index: u32, state: TransactionState, now: TurnTime) {
         if state.flush.is_some() {
             return self.continue_flush(index, Box::new(state), now);
+        }
+        if state.has_pending_libraries {
+            return self.commit_libraries(index, Box::new(state), now);
         }
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let FanOut { conn, failure, .. } = fan_out;

@@ -110,6 +110,8 @@ pub(crate) struct MultiState {
     replicating_command: Option<&'static CommandSpec>,
     /// Why `maxmemory` would have refused it at `EXEC`. That decides for all its scripts.
     memory_error: Option<WriteRefusal>,
+    /// It has changed the libraries, which are stored after its commit.
+    pub(super) has_pending_libraries: bool,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
     /// The client sent `ASKING` before it.
@@ -192,7 +194,7 @@ impl MultiState {
     }
 
     /// Whether a client's `EXEC` runs it.
-    fn is_exec(&self) -> bool {
+    pub(super) fn is_exec(&self) -> bool {
         self.contents.kind == TransactionKind::Exec
     }
 

@@ -75,7 +75,24 @@ impl Core {
         })
     }
 
-    /// Handles the end of a flush's background job.
+    /// Stores the libraries that an `EXEC` has changed, once it has committed
+    /// (`datadir::functions`).
+    #[cold]
+    pub(super) fn commit_libraries(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        now: TurnTime,
+    ) {
+        state.has_pending_libraries = false;
+        match self.ongoing.fan_outs[index as usize].failure {
+            // The next start decides.
+            Some(FanOutFailure::NotDurable) => self.conclude_transaction(index, *state, now),
+            _ => self.start_flush_job(index, state, JobTask::CommitLibraries),
+        }
+    }
+
+    /// Handles the end of the background job of a flush, or of [`Self::commit_libraries`].
     pub(crate) fn on_flush_job_done(
         &mut self,
         index: u32,
@@ -83,6 +100,12 @@ impl Core {
         now: TurnTime,
     ) {
         let mut state = self.ongoing.fan_outs.take_transaction(index);
+        if state.flush.is_none() {
+            if result.is_err() {
+                self.kill_client(self.ongoing.fan_outs[index as usize].conn, false);
+            }
+            return self.conclude_transaction(index, *state, now);
+        }
         if let (Some(FlushStep::Storing { attempt }), Err(line)) = (state.flush, result) {
             if attempt < STORE_ATTEMPTS_MAX {
                 return self.store_definitions(index, state, attempt + 1);
