@@ -78,6 +78,23 @@ fn a_pop_that_a_busy_script_has_delayed_waits_for_its_frozen_slot() {
 }
 
 #[test]
+fn no_key_of_a_frozen_slot_expires() {
+    // The target has the key, and may own it already. If the slot stays here, it expires here.
+    let mut fixture = TestNode::clustered(2, &[(b"notify-keyspace-events", b"Ex")]);
+    let [client, subscriber] = [0, 1].map(|core| fixture.connect(core));
+    fixture.call(subscriber, "SUBSCRIBE __keyevent@0__:expired");
+    assert_eq!(fixture.call(client, "SET b 1 PX 10"), "+OK\r\n");
+    for (frozen, events) in [(Some(SlotId::of(b"b")), 0), (None, 1)] {
+        fixture.freeze_slot(frozen);
+        for _ in 0..20 {
+            fixture.advance(100);
+            fixture.tick();
+        }
+        assert_eq!(fixture.read(subscriber).matches("expired").count(), events);
+    }
+}
+
+#[test]
 fn a_script_uses_only_keys_that_have_not_migrated() {
     // Undeclared keys are checked on each core, also if an argument names them.
     let mut fixture = TestNode::clustered(3, &[]);

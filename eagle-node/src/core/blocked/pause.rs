@@ -33,6 +33,7 @@ use crate::{
             pause_state::{PauseMode, PausePurpose},
             table::{ParkedEntry, WakeOn},
         },
+        cluster::slot_migration::has_frozen_slots,
         connection::{CloseState, Session, StopReason},
         event::ShutdownMode,
         rpc::{link::ReportRequest, report::ReportPayload},
@@ -233,12 +234,15 @@ impl Core {
     }
 
     /// Recomputes whether active expiry runs. It never does on a replica, where the primary decides
-    /// which keys have expired.
+    /// which keys have expired. Nor does it while slots are frozen: their new owner would expire
+    /// the same keys, and publish their events again.
     pub(crate) fn update_active_expiry(&mut self) {
         self.engine.keeps_expired_keys =
             self.config.keeps_expired_keys() || self.ongoing.pause.mode().is_some();
-        self.engine.shard.active_expire =
-            self.active_expiry && !self.is_cron_paused && !self.engine.keeps_expired_keys;
+        self.engine.shard.active_expire = self.active_expiry
+            && !self.is_cron_paused
+            && !self.engine.keeps_expired_keys
+            && !has_frozen_slots(self);
     }
 
     /// Whether the pause covers this command. If so, stops the session, or closes it if the client

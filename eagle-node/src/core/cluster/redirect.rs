@@ -385,6 +385,7 @@ impl Core {
         if !is_unchanged || !slots.has_recent_leader(&self.config) {
             self.update_served_slots();
         }
+        self.update_active_expiry();
         if !is_same {
             self.adopt_cluster_index_definitions(scans_all);
             shared_scripts::adopt(self);
