@@ -207,7 +207,7 @@ pub struct ShardUsage {
 /// Options for executing a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecOptions {
-    /// Whether access stamps are updated. False for a client with `CLIENT NO-TOUCH`.
+    /// Whether a lookup counts as a use. False with `CLIENT NO-TOUCH`, and under an LRM policy.
     pub records_access: bool,
     /// Whether expired keys are removed on access, or only hidden. Must be true for a write.
     pub removes_expired: bool,

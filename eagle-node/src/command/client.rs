@@ -333,6 +333,22 @@ mod tests {
     }
 
     #[test]
+    fn a_write_that_changes_nothing_is_a_use_except_under_lrm_policies() {
+        // Otherwise a cache would evict the markers of `SET NX` first.
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
+        for (policy, idle) in [("allkeys-lru", ":0\r\n"), ("allkeys-lrm", ":10\r\n")] {
+            fixture.call(client, &format!("CONFIG SET maxmemory-policy {policy}"));
+            for request in ["SET a 2 NX", "MSETNX a 2 b 2 c 2 d 2", "PERSIST a", "LPUSH a 1"] {
+                fixture.call(client, "SET a 1");
+                fixture.advance(10_000);
+                fixture.call(client, request);
+                assert_eq!(fixture.call(client, "OBJECT IDLETIME a"), idle, "{policy} {request}");
+            }
+        }
+    }
+
+    #[test]
     fn reads_preserve_the_idle_time_under_lrm_policies() {
         // Applies to the least-recently-modified eviction policies. TOUCH has no effect under them.
         let mut fixture = TestNode::new(2, Config::default());

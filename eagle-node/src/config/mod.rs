@@ -521,6 +521,7 @@ impl Config {
         EvictionConfig {
             policy: self.maxmemory_policy.shard_policy(),
             is_suspended: self.leaves_eviction_to_primary(),
+            counts_only_changes: self.maxmemory_policy.counts_only_changes(),
             samples: self.maxmemory_samples as usize,
             log_factor: self.lfu_log_factor,
             decay_minutes: self.lfu_decay_time,

@@ -600,8 +600,8 @@ impl EvictionPolicy {
         Self::NAMES[self as usize]
     }
 
-    /// Whether only write commands count as a use of a key.
-    pub(crate) fn counts_only_writes(self) -> bool {
+    /// Whether only a change of a key counts as a use of it, and no lookup.
+    pub(crate) fn counts_only_changes(self) -> bool {
         matches!(self, Self::VolatileLrm | Self::AllKeysLrm)
     }
 

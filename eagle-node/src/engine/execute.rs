@@ -189,7 +189,7 @@ impl ShardEngine {
         let writes = spec.writes();
         ExecOptions {
             records_access: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
-                && (writes || !self.config.maxmemory_policy.counts_only_writes()),
+                && !self.config.maxmemory_policy.counts_only_changes(),
             removes_expired: writes || self.runs_as_write(client, context),
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),

@@ -192,13 +192,13 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     } else {
         shard.put_value(call.db, key, old, &value, expiry)?;
-        if let Some(access_info) = parsed.access_info {
-            shard.set_access_info(call.db, key, access_info);
-        }
         // As in Redis, a replaced key gets the `new` event too.
         shard.notify_replaced((call.db, key), old);
         shard.notify(call.db, key, KeyEvent::RESTORE);
         shard.notify_overwrite(call.db, key, old);
+        if let Some(access_info) = parsed.access_info {
+            shard.set_access_info(call.db, key, access_info);
+        }
     }
     call.reply.ok();
     Ok(())

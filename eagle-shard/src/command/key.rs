@@ -268,7 +268,7 @@ fn rename(shard: &mut Shard, call: &mut Call<'_>, scope: &mut LinkScope<'_>) -> 
         return TypeRelations::all().try_for_each(|it| (it.relink.run)(shard, call, scope));
     }
     let replaces = !call.spec.traits.contains(CommandTraits::NO_OVERWRITE);
-    let old = shard.find(db, new, call.now);
+    let old = shard.find_destination((db, key), (db, new), call.now);
     let found = shard.find(db, key, call.now).ok_or(Error::NoSuchKey)?;
     if key.bytes != new.bytes && (replaces || old.is_none()) {
         let relations = TypeRelations::of(found.value_type());
@@ -338,8 +338,8 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if to.db == db && key.bytes == new.bytes {
         return Err(Error::SameObject);
     }
-    let is_available = !shard.exists(to.db, new, call.now) || to.replace;
-    let found = shard.find_for_read(db, key, call.now).filter(|_| is_available);
+    let old = shard.find_destination((db, key), (to.db, new), call.now);
+    let found = shard.find_for_read(db, key, call.now).filter(|_| old.is_none() || to.replace);
     if let Some(found) = found {
         let old = shard.find_visible(to.db, new, call.now);
         shard.copy_key((db, key), found, (to.db, new))?;
@@ -356,7 +356,7 @@ fn move_key(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if to == db {
         return Err(Error::SameObject);
     }
-    let is_available = !shard.exists(to, key, call.now);
+    let is_available = shard.find_destination((db, key), (to, key), call.now).is_none();
     let found = shard.find(db, key, call.now).filter(|_| is_available);
     if let Some(found) = found {
         shard.move_key((db, key), found, (to, key))?;

@@ -25,7 +25,7 @@ pub fn usage(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
         index += 2;
     }
-    match shard.find(call.db, key, call.now) {
+    match shard.peek(call.db, key, call.now) {
         Some(found) => call.reply.integer(shard.memory_usage(found) as i64),
         None => call.reply.null(),
     }

@@ -83,7 +83,7 @@ pub mod throttle;
 pub use access::key_flags_for;
 pub use internal::sources::{
     ESTIMATE_WORK, FETCH_RESULT, FETCH_VALUE, READ_WITH_FETCHED, SOURCE_LENGTH,
-    STORE_AND_PROPAGATE, STORE_RESULT, VIEW_KEYS, WRITE_WITH_FETCHED,
+    STORE_AND_PROPAGATE, STORE_RESULT, USE_KEYS, VIEW_KEYS, WRITE_WITH_FETCHED,
 };
 pub use internal::transfer::{ABORT_IMPORT, COPY, DELETE_RENAMED, EXPORT, IMPORT, START_SNAPSHOT};
 pub use json::put::CHECK_MSET as CHECK_JSON;
@@ -213,7 +213,7 @@ pub(crate) fn first_key_at<'a>(
 /// Looks up a key without updating its access statistics. Counts a hit or a miss.
 #[inline]
 fn peek_key(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>) -> Option<FoundKey> {
-    let found = shard.find(call.db, key, call.now);
+    let found = shard.peek(call.db, key, call.now);
     match found {
         Some(_) => shard.record_hit(),
         None => shard.record_miss(call.db, key),

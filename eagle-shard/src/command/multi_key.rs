@@ -255,6 +255,11 @@ fn mset_if(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let sets = batch.may_set(found, keys);
     if sets {
         set_all(shard, call, &batch)?;
+    } else {
+        for_each_key(shard, db, batch.pairs, call.first_key_hash, 2, |shard, _, key| {
+            shard.find(db, key, now);
+            Ok(())
+        })?;
     }
     call.reply.integer(i64::from(sets));
     Ok(())

@@ -183,7 +183,7 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn find_object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<FoundKey>, Error> {
     let key = first_key_at(shard, call, 2)?;
     // A miss is counted, but emits no keyspace event.
-    let found = shard.find(call.db, key, call.now);
+    let found = shard.peek(call.db, key, call.now);
     match found {
         Some(_) => shard.record_hit(),
         None => {

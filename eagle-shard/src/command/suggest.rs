@@ -199,7 +199,7 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         result?;
         shard.notify(call.db, key, KeyEvent::ZADD);
     }
-    let found = shard.find(call.db, key, call.now);
+    let found = shard.peek(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
     call.reply.integer(set.map_or(0, |set| set.len()) as i64);
     Ok(())
@@ -241,7 +241,7 @@ fn parse_add_options(args: Args<'_>) -> Result<(bool, Option<&[u8]>), Error> {
 }
 
 fn remove(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>, member: &[u8]) -> Result<(), Error> {
-    if let Some(found) = shard.find(call.db, key, call.now) {
+    if let Some(found) = shard.peek(call.db, key, call.now) {
         shard.remove_entries(&SORTED_SET, call.db, key, found, std::iter::once(member))?;
     }
     Ok(())

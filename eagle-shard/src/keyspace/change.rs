@@ -67,6 +67,8 @@ bitflags::bitflags! {
         const SUBKEYS = 1 << 17;
         /// No event has this class. It means that search indexes track the changes.
         const INDEXED = 1 << 18;
+        /// Nor this one. It means that a change resets the key's idle time (the LRM policies).
+        const RESETS_IDLE_TIME = 1 << 19;
         /// A class for each [`crate::spec::NativeType`].
         const NATIVE_TYPES = 0xff << 24;
     }
@@ -291,6 +293,11 @@ impl ChangeList {
         self.wanted_classes.set(EventClass::INDEXED, is_indexed);
     }
 
+    /// Sets whether a change resets the idle time of its key.
+    pub(crate) fn set_resets_idle_time(&mut self, resets: bool) {
+        self.wanted_classes.set(EventClass::RESETS_IDLE_TIME, resets);
+    }
+
     #[cold]
     fn push(&mut self, db: DbId, key: &[u8], event: KeyEvent) {
         if self.wanted_classes.contains(EventClass::INDEXED) {
@@ -406,7 +413,7 @@ impl Shard {
     ) {
         self.change_counter.record(key.hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
-            self.changes.push(db, key.bytes, event);
+            self.push_change(db, key, event);
             self.changes.push_fields(db, key.bytes, event, fields);
         }
     }
@@ -444,7 +451,18 @@ impl Shard {
             self.change_counter.record(key.hashed.hash.raw());
         }
         if !self.changes.wanted_classes.is_empty() {
-            self.changes.push(db, key.bytes, event);
+            self.push_change(db, key, event);
+        }
+    }
+
+    #[cold]
+    fn push_change(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
+        self.changes.push(db, key.bytes, event);
+        if self.changes.wanted_classes.contains(EventClass::RESETS_IDLE_TIME)
+            && event.class.intersects(EventClass::CHANGE.union(EventClass::INTERNAL))
+            && event != KeyEvent::HEXPIRED
+        {
+            self.record_modification(db, key);
         }
     }
 
@@ -471,7 +489,7 @@ impl Shard {
     pub(crate) fn notify_removal(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
         self.change_counter.record(key.hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
-            self.changes.push(db, key.bytes, event);
+            self.push_change(db, key, event);
             if self.find_even_if_expired(db, key).is_none() {
                 self.changes.push(db, key.bytes, KeyEvent::DEL);
             }
@@ -513,9 +531,8 @@ impl Shard {
 
     /// From now on, records only changes of these classes.
     pub fn set_recorded_events(&mut self, wanted: EventClass) {
-        let is_indexed = self.changes.wanted_classes.contains(EventClass::INDEXED);
-        self.changes.wanted_classes = wanted;
-        self.changes.set_indexed(is_indexed);
+        let own = EventClass::INDEXED | EventClass::RESETS_IDLE_TIME;
+        self.changes.wanted_classes = (wanted - own) | (self.changes.wanted_classes & own);
     }
 
     /// Whether any changes are pending.

@@ -46,6 +46,18 @@ pub enum CopyProgress {
 }
 
 impl Shard {
+    /// Looks up the destination of a copy or a move. That is a use of it only if the source exists.
+    pub(crate) fn find_destination(
+        &mut self,
+        from: (DbId, KeyRef<'_>),
+        to: (DbId, KeyRef<'_>),
+        now: UnixMs,
+    ) -> Option<FoundKey> {
+        let found = self.peek(to.0, to.1, now)?;
+        let has_source = self.is_visible(from.0, from.1, now);
+        Some(if has_source { self.record_access(to.0, found) } else { found })
+    }
+
     /// Moves a value and its expiry to another key or database, replacing any value there:
     /// `RENAME`, `MOVE`. `found` is the source.
     ///
@@ -207,13 +219,12 @@ impl Shard {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let is_first = cursor == ExportCursor::START;
         eagle_pmem::reached!("copy_continues", !is_first);
-        let may_write_destination = !self.exists(to.0, to.1, now) || replace;
-        let found = if is_first {
-            self.find_for_read(from.0, from.1, now)
+        let (old, found) = if is_first {
+            (self.find_destination(from, to, now), self.find_for_read(from.0, from.1, now))
         } else {
-            self.find(from.0, from.1, now)
+            (self.peek(to.0, to.1, now), self.peek(from.0, from.1, now))
         };
-        let Some(found) = found.filter(|_| may_write_destination) else {
+        let Some(found) = found.filter(|_| old.is_none() || replace) else {
             self.abort_import(to.0, to.1);
             return Ok(CopyProgress::Nothing);
         };

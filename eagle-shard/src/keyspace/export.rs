@@ -394,7 +394,7 @@ impl Shard {
         replace: bool,
         now: UnixMs,
     ) -> Result<bool, Error> {
-        let old = self.find(db, key, now);
+        let old = self.peek(db, key, now);
         if old.is_some() && !replace {
             return Ok(false);
         }

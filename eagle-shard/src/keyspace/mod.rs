@@ -135,10 +135,20 @@ pub(crate) struct NewValue<'a> {
 }
 
 impl Shard {
+    /// A command's lookup of a key. As in Redis, it counts as a use of the key for LRU and LFU,
+    /// whatever the command does next. Storing a value does not count again.
+    #[inline]
+    pub fn find(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
+        self.peek(db, key, now).map(|found| self.record_access(db, found))
+    }
+
+    /// The lookup that is no use of the key: for `TYPE`, `TTL` and similar commands, background
+    /// work, and a command that has found the key before.
+    ///
     /// Finds a key that has not expired. An expired key is removed or hidden (`expired`). For a
     /// replicated command, a key expires only when the other server deletes it.
     #[inline]
-    pub fn find(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
+    pub fn peek(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         let found = self.find_even_if_expired(db, key)?;
         if found.entry.has_expiry()
             && !self.exec_options.is_replicated
@@ -152,11 +162,10 @@ impl Shard {
         Some(found)
     }
 
-    /// Like [`Shard::find`], for a read command: counts a hit or a miss, and updates the access
-    /// stamp.
+    /// Like [`Shard::find`], for a read command: counts a hit or a miss.
     #[inline]
     pub fn find_for_read(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
-        let Some(found) = self.find(db, key, now) else {
+        let Some(found) = self.peek(db, key, now) else {
             self.record_miss(db, key);
             return None;
         };
@@ -179,10 +188,10 @@ impl Shard {
         }
     }
 
-    /// Whether the key is there and has not expired.
+    /// Whether the key is there and has not expired. This is no use of it.
     #[inline]
     pub fn exists(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> bool {
-        self.find(db, key, now).is_some()
+        self.peek(db, key, now).is_some()
     }
 
     /// Whether the key is in the index, even if expired or damaged. Has no side effects.
@@ -217,7 +226,7 @@ impl Shard {
         self.find_even_if_expired(db, key).and_then(|found| self.expiry(found))
     }
 
-    /// Updates the key's access stamp.
+    /// Counts a use of a key that was not looked up with [`Shard::find`].
     #[inline]
     pub fn record_access(&mut self, db: DbId, found: FoundKey) -> FoundKey {
         if !self.exec_options.records_access {
@@ -236,8 +245,17 @@ impl Shard {
         FoundKey { entry, ..found }
     }
 
+    /// Resets the idle time of a key that has changed, for the LRM policies.
+    pub(crate) fn record_modification(&mut self, db: DbId, key: KeyRef<'_>) {
+        if let Some(found) = self.fetch_key_by(db, key, |offset| self.log.try_read(offset)) {
+            let stamp = self.evictor.metric().initial_stamp(self.access_clock());
+            let entry = found.entry.with_access_stamp(stamp);
+            self.databases[usize::from(db.0)].key_index.set_access_stamp(found.pos, entry);
+        }
+    }
+
     /// Sets a key's idle time or LFU count as supplied by another server, if the current policy
-    /// tracks it.
+    /// tracks it. Call it after the events of the change.
     pub fn set_access_info(&mut self, db: DbId, key: KeyRef<'_>, access: AccessInfo) {
         self.buffered_write.iter_mut().for_each(|write| write.access_info = Some(access));
         if let Some(stamp) = self.evictor.metric().import_stamp(access, self.access_clock()) {
@@ -579,7 +597,7 @@ impl Shard {
         self.notify(db, key, KeyEvent::NEW);
     }
 
-    /// Replaces an entry and its expiry, and updates its access stamp.
+    /// Replaces an entry and its expiry, and keeps its access stamp.
     #[inline]
     pub(crate) fn update_entry(
         &mut self,
@@ -588,14 +606,7 @@ impl Shard {
         entry: IndexEntry,
         expiry: Option<UnixMs>,
     ) {
-        let metric = self.evictor.metric();
-        let touches = self.exec_options.records_access;
-        let stamp = if touches {
-            metric.on_access(found.entry.access_stamp(), self.access_clock(), &mut self.rng)
-        } else {
-            found.entry.access_stamp()
-        };
-        let entry = entry.with_access_stamp(stamp).with_expiry(expiry.is_some());
+        let entry = entry.with_access_stamp(found.entry.access_stamp()).with_expiry(expiry.is_some());
         if entry == found.entry && expiry.is_none() {
             return;
         }

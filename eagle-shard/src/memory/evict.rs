@@ -121,6 +121,9 @@ pub struct EvictionConfig {
     pub policy: Option<EvictPolicy>,
     /// No key is evicted, because a primary decides that. Accesses are still recorded.
     pub is_suspended: bool,
+    /// A change resets the idle time of its key (the LRM policies). Commands must then run without
+    /// [`ExecOptions::records_access`](crate::shard::ExecOptions::records_access).
+    pub counts_only_changes: bool,
     /// Minimum number of keys sampled per eviction; not 0.
     pub samples: usize,
     /// `lfu-log-factor`: the larger it is, the more accesses a count represents.
@@ -132,7 +135,14 @@ pub struct EvictionConfig {
 impl Default for EvictionConfig {
     /// Redis' defaults.
     fn default() -> Self {
-        Self { policy: None, is_suspended: false, samples: 5, log_factor: 10, decay_minutes: 1 }
+        Self {
+            policy: None,
+            is_suspended: false,
+            counts_only_changes: false,
+            samples: 5,
+            log_factor: 10,
+            decay_minutes: 1,
+        }
     }
 }
 
@@ -211,6 +221,7 @@ impl KeyEvictor {
 impl Shard {
     /// Changes the eviction settings.
     pub fn set_eviction(&mut self, config: EvictionConfig) {
+        self.changes.set_resets_idle_time(config.counts_only_changes);
         let metric = config.metric();
         let needs_reset =
             std::mem::discriminant(&metric) != std::mem::discriminant(&self.evictor.metric);

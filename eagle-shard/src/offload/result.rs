@@ -123,13 +123,13 @@ impl DetachedOutput {
     /// Makes the result visible, and repeats the handler's events.
     pub(super) fn apply(&self, shard: &mut Shard, call: &Call<'_>) -> Result<(), Error> {
         let (db, mut old) = (call.db, None);
-        if let Some(index) = self.changes.modified().next().and(call.spec.destination(call.args)) {
-            let key = shard.key(&call.args[index]);
+        let destination = self.changes.modified().next().and(call.spec.destination(call.args));
+        let destination = destination.map(|index| shard.key(&call.args[index]));
+        if let Some(key) = destination {
             old = shard.find(db, key, call.now);
             let earlier = shard.changes_len();
             self.write(shard, call, key, old)?;
             shard.changes.truncate(earlier);
-            self.access_info.into_iter().for_each(|info| shard.set_access_info(db, key, info));
         }
         for change in self.changes.iter() {
             let key = shard.key(change.key);
@@ -139,6 +139,9 @@ impl DetachedOutput {
                 KeyEvent::TYPE_CHANGED => {}
                 event => shard.notify(db, key, event),
             }
+        }
+        if let Some((key, info)) = destination.zip(self.access_info) {
+            shard.set_access_info(db, key, info);
         }
         let stats = &mut shard.stats;
         stats.hits += self.stats.hits;
@@ -170,7 +173,7 @@ impl DetachedOutput {
                 shard.collections.replace_outline(id, None);
             }
             let tokens = Vec::from_iter(tokens.iter().map(Vec::as_slice));
-            shard.splice_document(call.db, found, range.clone(), &tokens)?;
+            shard.splice_document(found, range.clone(), &tokens)?;
         }
         Ok(())
     }

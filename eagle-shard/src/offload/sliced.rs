@@ -532,9 +532,7 @@ impl Shard {
             |at: &usize| !command.request.is_step && call.spec.reads_value(call.args, *at);
         for index in call.spec.key_indices(call.args).filter(is_local) {
             // A replica must lose an expired source before it runs the command.
-            if let Some(found) = self.find(call.db, self.key(&call.args[index]), call.now) {
-                self.record_access(call.db, found);
-            }
+            self.find(call.db, self.key(&call.args[index]), call.now);
         }
         let SliceStage::Importing(output) = &command.stage else { return Ok(()) };
         output.apply(self, call)

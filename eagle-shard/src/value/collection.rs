@@ -156,7 +156,6 @@ impl Shard {
             }
             check_type(type_info, found)?;
             if let Some(id) = large_collection_id(self.record(found)) {
-                self.record_access(db, found);
                 return self.put_elements(type_info, id, entries);
             }
             if self.config.is_memory_only
@@ -164,10 +163,9 @@ impl Shard {
                 && type_info.element_order == ElementOrder::None
                 && self.set_value_in_place(type_info, found, entries.clone())
             {
-                self.record_access(db, found);
                 return Ok(0);
             }
-            if let Some(added) = self.patch_add(type_info, (db, key), found, entries.clone())? {
+            if let Some(added) = self.patch_add(type_info, found, entries.clone())? {
                 return Ok(added);
             }
         }
@@ -220,12 +218,8 @@ impl Shard {
                 editor.mark_long_items();
             }
             let added = (editor.packed().len() - before) / type_info.items_per_entry;
-            if let Some(found) = base
-                && added == 0
-                && type_info.items_per_entry == 1
-            {
+            if base.is_some() && added == 0 && type_info.items_per_entry == 1 {
                 self.packed_editor = editor;
-                self.record_access(db, found);
                 return Ok(0);
             }
             self.put_packed(db, key, old, type_info.value_type, &mut editor, expiry).map(|()| added)
@@ -300,7 +294,6 @@ impl Shard {
         };
         check_type(type_info, found)?;
         if let Some(id) = large_collection_id(self.record(found)) {
-            self.record_access(db, found);
             if type_info.value_type == SET.value_type {
                 return self.remove_members((db, key), found, id, items);
             }
@@ -356,7 +349,6 @@ impl Shard {
     fn patch_add<'p>(
         &mut self,
         type_info: &'static CollectionType,
-        (db, key): (DbId, KeyRef<'_>),
         found: FoundKey,
         entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<Option<usize>, Error> {
@@ -378,11 +370,8 @@ impl Shard {
             }
         });
         let done = match added {
-            Some(0) if type_info.items_per_entry == 1 => {
-                self.record_access(db, found);
-                Ok(true)
-            }
-            Some(_) => self.put_patch(db, key, found, &mut builder),
+            Some(0) if type_info.items_per_entry == 1 => Ok(true),
+            Some(_) => self.put_patch(found, &mut builder),
             None => Ok(false),
         };
         self.patch_builder = builder;
@@ -420,7 +409,7 @@ impl Shard {
                 self.remove(db, key, found);
                 Ok(true)
             }
-            Some(_) => self.put_patch(db, key, found, &mut builder),
+            Some(_) => self.put_patch(found, &mut builder),
         };
         self.patch_builder = builder;
         Ok(if done? { counts.map(|counts| counts.0) } else { None })

@@ -699,7 +699,6 @@ impl Shard {
         if let Some(found) = found
             && self.log.change_value(found.offset(), |value| editor.write_into(value))
         {
-            self.record_access(db, found);
             return Ok(());
         }
         let spare = if self.config.is_memory_only && old.is_some() && len > old_len {

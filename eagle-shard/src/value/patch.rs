@@ -46,12 +46,7 @@ use eagle_pmem::{
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{StringEncoding, ValueType, large::CHUNK_BYTES, packed::PackedView};
-use crate::{
-    call::{DbId, KeyRef},
-    error::Error,
-    keyspace::FoundKey,
-    shard::Shard,
-};
+use crate::{error::Error, keyspace::FoundKey, shard::Shard};
 
 pub(crate) use builder::PatchBuilder;
 use policy::PatchSlot;
@@ -284,19 +279,16 @@ impl Shard {
     /// Out of memory. Nothing was changed.
     pub(crate) fn put_patch(
         &mut self,
-        db: DbId,
-        key: KeyRef<'_>,
         found: FoundKey,
         builder: &mut PatchBuilder,
     ) -> Result<bool, Error> {
         let Some(patch) = builder.finish() else { return Ok(false) };
-        self.put_patch_record((db, key), found, patch).map(|()| true)
+        self.put_patch_record(found, patch).map(|()| true)
     }
 
     /// Writes a finished patch of a key at its level.
     pub(crate) fn put_patch_record(
         &mut self,
-        (db, key): (DbId, KeyRef<'_>),
         found: FoundKey,
         (level, patch): (usize, &[u8]),
     ) -> Result<(), Error> {
@@ -306,11 +298,9 @@ impl Shard {
             tag: record.tag(),
             ..RecordParts::new(RecordKind::Patch, level_key(&number), &value)
         };
-        let may_have_moved = self.reserve_space(parts.bytes())?;
-        let found = if may_have_moved { self.find_after_reserve(db, key) } else { found };
+        self.reserve_space(parts.bytes())?;
         let offset = self.patches.append(&mut self.log, level, &parts);
         self.count_patch(offset);
-        self.record_access(db, found);
         Ok(())
     }
 

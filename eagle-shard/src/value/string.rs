@@ -484,7 +484,7 @@ impl Shard {
         if let Some((level, patch)) =
             levels.and_then(|levels| self.build_edit_patch(&levels, edits))
         {
-            return self.put_patch_record((db, key), found, (level, &patch));
+            return self.put_patch_record(found, (level, &patch));
         }
         self.put_unchunked(
             (db, key),
@@ -507,7 +507,7 @@ impl Shard {
         if let Some(levels) = self.levels_to_patch(found)
             && let Some((level, patch)) = self.build_range_patch(&levels, ranges)
         {
-            return self.put_patch_record(key, found, (level, &patch));
+            return self.put_patch_record(found, (level, &patch));
         }
         let chunk = PatchedChunk(self.patch_stack(found));
         let is_split_wanted = found.value_type() == ValueType::SplitString
@@ -536,7 +536,6 @@ impl Shard {
             && len == old_len
             && self.log.change_value(found.offset(), |value| apply(ranges, value))
         {
-            self.record_access(db, found);
             return Ok(());
         }
         let new = NewValue::string(&[], expiry, StringEncoding::Raw);

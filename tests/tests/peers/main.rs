@@ -26,6 +26,7 @@ mod help_texts;
 mod import;
 mod info;
 mod insight;
+mod key_uses;
 mod keys;
 mod notifications;
 mod payloads;

@@ -44,7 +44,7 @@ fn transcripts() -> Vec<(PathBuf, Transcript)> {
 }
 
 /// The transcripts of shard commands, by command name.
-fn shard_transcripts() -> BTreeMap<&'static str, (PathBuf, Transcript)> {
+pub(crate) fn shard_transcripts() -> BTreeMap<&'static str, (PathBuf, Transcript)> {
     let mut files: BTreeMap<String, _> =
         transcripts().into_iter().map(|(path, text)| (name(&path), (path, text))).collect();
     let found = command::all_commands().filter_map(|row| Some((row.name, files.remove(row.name)?)));

@@ -82,7 +82,7 @@ pub static UPDATE_LINKED: CommandSpec = CommandSpec {
 };
 
 fn summary(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let found = shard.find(call.db, first_key_at(shard, call, 1)?, call.now);
+    let found = shard.peek(call.db, first_key_at(shard, call, 1)?, call.now);
     call.reply.bulk(&found.map(|found| shard.summarize(found, None)).unwrap_or_default());
     Ok(())
 }

@@ -156,6 +156,11 @@ pub static VIEW_KEYS: CommandSpec = CommandSpec {
     ..SOURCE_LENGTH
 };
 
+/// `#use key...`
+///
+/// Counts a use of the keys of a multi-shard write that changes nothing.
+pub static USE_KEYS: CommandSpec = CommandSpec { name: "#use", ..VIEW_KEYS };
+
 const STORE: CommandSpec = CommandSpec {
     name: "#store",
     repl_effect: ReplEffect::Nothing,
@@ -204,9 +209,7 @@ fn length(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn access(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     for key in call.args.from(1) {
-        if let Some(found) = shard.find(call.db, shard.key(key), call.now) {
-            shard.record_access(call.db, found);
-        }
+        shard.find(call.db, shard.key(key), call.now);
     }
     call.reply.ok();
     Ok(())

@@ -113,7 +113,11 @@ fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     // `COPY` passes an extra argument 1. It reads its source, so the first slice counts as a hit or
     // a miss.
     let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
-    let find = if is_read { Shard::find_for_read } else { Shard::find };
+    let find = match cursor {
+        _ if is_read => Shard::find_for_read,
+        ExportCursor::START => Shard::find,
+        _ => Shard::peek,
+    };
     match find(shard, call.db, key, call.now) {
         Some(found) => {
             if cursor == ExportCursor::START && !is_read {
@@ -133,7 +137,12 @@ fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         .expect("another shard of this node exported it");
     let old = shard.find_visible(call.db, key, call.now);
     let is_imported = shard.import(call.db, key, &exported, replace, call.now)?;
-    if is_imported && ExportedValue::next_slice(exported.as_bytes()).is_none() {
+    let is_last = !is_imported || ExportedValue::next_slice(exported.as_bytes()).is_none();
+    if is_last && old.is_some() {
+        // All slices together are one use of the destination.
+        shard.find(call.db, key, call.now);
+    }
+    if is_imported && is_last {
         if call.arg(4)? == b"1" {
             shard.notify(call.db, key, KeyEvent::COPY_TO);
         } else {

@@ -287,7 +287,7 @@ fn parse_triplets<'a>(
         let key = shard.key(call.arg(at)?);
         let (path, value) =
             (parse_path(shard, call.arg(at + 1)?)?, parse_value(shard, call.arg(at + 2)?)?);
-        let found = shard.find(call.db, key, call.now);
+        let found = shard.peek(call.db, key, call.now);
         check_type(found)?;
         let old = found.map(|found| shard.document(found)).transpose()?;
         plan_set(old.as_ref(), &path, &value, JsonSetCondition::Always)?;

@@ -156,7 +156,6 @@ pub(super) fn discard_ranks(
         let members = packed.iter().map(|member| &**member);
         return shard.remove_entries(&value::SORTED_SET, call.db, key, found, members).map(drop);
     };
-    shard.record_access(call.db, found);
     shard.log.begin_unbounded_group();
     for start in ranks.clone().step_by(BATCH_MEMBERS) {
         let batch = ranks.start..ranks.start + BATCH_MEMBERS.min(ranks.end - start);

@@ -277,11 +277,11 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         options.trim.map_or(0, |trim| trim.entries_to_trim(&stream, Some((id, fields)), &limits));
     let is_plain = sent.is_none()
         && (trimmed == 0 || options.policy == RefPolicy::KeepRef && trimmed <= stream.len());
-    if let Some(found) = old.filter(|_| is_plain)
+    if old.is_some() && is_plain
         && let Some(change) = stream.plan_end_change(trimmed, Some((id, bytes_max)))
     {
         let fields = encode_fields(fields.iter());
-        shard.change_stream_ends((call.db, found), change, Some((&meta, &fields)))?;
+        shard.change_stream_ends(change, Some((&meta, &fields)))?;
         shard.removed_stream_ids.clear();
     } else {
         stream.set_metadata(meta);
@@ -347,10 +347,10 @@ fn xtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut stream = shard.stream(old)?;
     let mut trimmed = trim.map_or(0, |trim| trim.entries_to_trim(&stream, None, &limits));
     let mut removed = Vec::new();
-    if let Some(found) = old.filter(|_| trimmed > 0 && policy == RefPolicy::KeepRef)
+    if trimmed > 0 && policy == RefPolicy::KeepRef
         && let Some(change) = stream.plan_end_change(trimmed, None)
     {
-        shard.change_stream_ends((call.db, found), change, None)?;
+        shard.change_stream_ends(change, None)?;
     } else if let Some(trim) = trim {
         removed = trim.apply(&mut stream, trimmed, policy);
         if policy == RefPolicy::Acked && stream.group_count() > 0 {

@@ -299,7 +299,7 @@ fn run_update(shard: &mut Shard, call: &mut Call<'_>, update: ArrayUpdate) -> Re
         match found.filter(|_| !is_whole) {
             None => shard.overwrite_entries(&COLLECTION, (db, key), found, entries)?,
             Some(found) if is_empty => shard.remove(db, key, found),
-            Some(found) if entries.len() == 0 => _ = shard.record_access(db, found),
+            Some(_) if entries.len() == 0 => {}
             Some(_) => shard.update_entries(&COLLECTION, (db, key), found, entries)?,
         }
         let class = EVENTS | EventClass::CHANGE;

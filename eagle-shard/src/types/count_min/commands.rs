@@ -156,7 +156,7 @@ fn query(view: SketchLookup<'_>, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let found = shard.find(call.db, first_key_at(shard, call, 1)?, call.now);
+    let found = shard.peek(call.db, first_key_at(shard, call, 1)?, call.now);
     let CountMinSketch { width, depth, .. } =
         CountMinSketch::open(SketchView::open(shard, found, &COLLECTION)?)?;
     let weights = parse_weights(call)?;

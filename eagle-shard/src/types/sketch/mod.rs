@@ -310,10 +310,7 @@ pub(super) fn run_update(
     let change = update(view, call, &context);
     let stored = match change {
         Ok(SketchChange::None) => return Ok(()),
-        Ok(SketchChange::Partial(entries)) if entries.len() == 0 => {
-            found.into_iter().for_each(|found| _ = shard.record_access(call.db, found));
-            Ok(())
-        }
+        Ok(SketchChange::Partial(entries)) if entries.len() == 0 => Ok(()),
         Ok(SketchChange::Partial(entries)) => {
             shard.update_entries(collection, (call.db, key), found, entries.pairs())
         }

@@ -224,7 +224,7 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             return Err(WRONG_KEYWORD);
         }
     }
-    let found = shard.find(call.db, first_key_at(shard, call, 1)?, call.now);
+    let found = shard.peek(call.db, first_key_at(shard, call, 1)?, call.now);
     let own =
         TDigest::load(&SketchView::open(shard, found, &COLLECTION)?).ok().filter(|_| !overrides);
     let sources = sketch::merge_sources(shard, call, &COLLECTION, count)?;

@@ -329,7 +329,7 @@ impl BatchChanges {
         // A replica must not see the keys that were missing because they have expired.
         for key in self.keys.iter().filter(|key| key.found.is_none() && !key.is_remote) {
             shard.reserve_tombstones(RecordSizes::contiguous(head_bytes_max(key)))?;
-            shard.find(db, key.key(), shard.now);
+            shard.peek(db, key.key(), shard.now);
         }
         if self.writes.is_empty() {
             self.send_events(shard, db);

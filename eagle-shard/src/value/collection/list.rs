@@ -88,10 +88,9 @@ impl Shard {
                 return Ok(0);
             }
             if let Some(id) = large_collection_id(self.record(found)) {
-                self.record_access(db, found);
                 return self.splice_elements(id, &splice).map(|()| len);
             }
-            if self.patch_list(db, key, found, std::slice::from_ref(&splice.range), items)? {
+            if self.patch_list(found, std::slice::from_ref(&splice.range), items)? {
                 return Ok(len);
             }
         }
@@ -154,7 +153,6 @@ impl Shard {
             return Ok(());
         }
         if let Some(id) = large_collection_id(self.record(found)) {
-            self.record_access(db, found);
             return self.remove_list_items(id, ranges);
         }
         let [first, .., last] = ranges else {
@@ -162,7 +160,7 @@ impl Shard {
                 self.splice_list(db, key, Some(found), range.clone(), &[]).map(drop)
             });
         };
-        if ranges.len() <= PATCH_RANGES_MAX && self.patch_list(db, key, found, ranges, &[])? {
+        if ranges.len() <= PATCH_RANGES_MAX && self.patch_list(found, ranges, &[])? {
             return Ok(());
         }
         let list = self.entries(&LIST, found)?;
@@ -183,8 +181,6 @@ impl Shard {
     /// Returns false, with nothing changed, if a full rewrite is needed.
     fn patch_list(
         &mut self,
-        db: DbId,
-        key: KeyRef<'_>,
         found: FoundKey,
         ranges: &[Range<usize>],
         items: &[&[u8]],
@@ -205,7 +201,7 @@ impl Shard {
             if base.has_integers() { with_integers(items, patch) } else { patch(items) }
         });
         let done = match is_patch {
-            true => self.put_patch(db, key, found, &mut builder),
+            true => self.put_patch(found, &mut builder),
             false => Ok(false),
         };
         self.patch_builder = builder;

@@ -132,7 +132,7 @@ impl Shard {
         }
         self.remove_entries(&EXPIRING_HASH, db, key, found, expired.iter().copied())?;
         self.notify_fields_expired(db, key, expired.into_iter());
-        Ok(self.find(db, key, self.now))
+        Ok(self.peek(db, key, self.now))
     }
 
     /// Removes up to `limit` expired fields from a hash. Returns how many.
@@ -396,11 +396,11 @@ impl Shard {
                 continue;
             }
             let key = self.key(&bytes);
-            let Some(found) = self.find(db, key, now) else { continue };
+            let Some(found) = self.peek(db, key, now) else { continue };
             let removed = self.remove_due_fields(db, key, found, limit);
             done += removed;
             if let Some(next) =
-                self.find(db, key, now).and_then(|found| self.earliest_field_expiry(found))
+                self.peek(db, key, now).and_then(|found| self.earliest_field_expiry(found))
             {
                 let is_blocked = removed == 0 && next <= now;
                 self.field_expiries.schedule(if is_blocked { retry_at } else { next }, db, hashed);

@@ -35,7 +35,6 @@ impl Shard {
             let all = all.iter().map(|(item, value)| (&item[..], &value[..]));
             return self.overwrite_entries(type_info, (db, key), Some(found), all);
         };
-        self.record_access(db, found);
         // The caller has read the old entries, so nothing is prefetched.
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
         let sizes: RecordSizes = sizes.collect();

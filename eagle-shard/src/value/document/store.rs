@@ -353,11 +353,11 @@ impl Shard {
         let is_written = match large_collection_id(self.record(found)) {
             Some(_) if is_small => {
                 let items: Vec<&[u8]> = changed.raw_tokens(inserted).collect();
-                self.splice_document(db, found, removed, &items)?;
+                self.splice_document(found, removed, &items)?;
                 true
             }
             Some(_) => false,
-            None => fits_one_record(&changed) && self.patch_document((db, key), found, &edits)?,
+            None => fits_one_record(&changed) && self.patch_document(found, &edits)?,
         };
         if !is_written {
             self.put_document(db, key, Some(found), &changed, expiry)?;
@@ -391,7 +391,6 @@ impl Shard {
     /// It would exceed a limit, or out of memory. Nothing was changed.
     pub(crate) fn splice_document(
         &mut self,
-        db: DbId,
         found: FoundKey,
         range: Range<usize>,
         items: &[&[u8]],
@@ -407,7 +406,6 @@ impl Shard {
         {
             return Err(Error::Message(DocumentError::TooLarge.message()));
         }
-        self.record_access(db, found);
         let outline = self.collections.replace_outline(id, None);
         self.splice_elements(id, &ListSplice { range: range.clone(), items })?;
         if let Some(mut outline) = outline {
@@ -421,12 +419,7 @@ impl Shard {
 
     /// Changes a packed document with a patch. Returns false, with nothing changed, if a full
     /// rewrite is needed.
-    fn patch_document(
-        &mut self,
-        (db, key): (DbId, KeyRef<'_>),
-        found: FoundKey,
-        edits: &JsonEdits,
-    ) -> Result<bool, Error> {
+    fn patch_document(&mut self, found: FoundKey, edits: &JsonEdits) -> Result<bool, Error> {
         if edits.len() > PATCH_EDITS_MAX {
             return Ok(false);
         }
@@ -441,7 +434,7 @@ impl Shard {
                     !builder.is_too_large()
                 })
         });
-        let done = if is_patch { self.put_patch(db, key, found, &mut builder) } else { Ok(false) };
+        let done = if is_patch { self.put_patch(found, &mut builder) } else { Ok(false) };
         self.patch_builder = builder;
         done
     }

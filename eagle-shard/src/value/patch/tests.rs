@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     WorkBudget,
-    call::UnixMs,
+    call::{DbId, UnixMs},
     shard::ShardConfig,
     value::{HASH, packed::PackedEditor},
 };

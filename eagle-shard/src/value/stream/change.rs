@@ -74,10 +74,9 @@ impl Shard {
         self.require_version_for(changes);
         if let Some(found) = old {
             if let Some(id) = large_collection_id(self.record(found)) {
-                self.record_access(db, found);
                 return self.change_elements(id, changes);
             }
-            if changes.len() <= PATCH_CHANGES_MAX && self.patch_stream(db, key, found, changes)? {
+            if changes.len() <= PATCH_CHANGES_MAX && self.patch_stream(found, changes)? {
                 return Ok(());
             }
         }
@@ -134,7 +133,6 @@ impl Shard {
                 stream.consumer_pending_ranks(group, consumer),
                 item::consumer_key(group.number, name),
             );
-            self.record_access(db, found);
             let owner = (group.number, Some(consumer.number));
             return self.remove_stream_items(id, owner, &ranks, &[own]).map(|()| count);
         }
@@ -164,7 +162,6 @@ impl Shard {
             stream.for_each_consumer(group, |name, _| {
                 named.push(item::consumer_key(group.number, name));
             });
-            self.record_access(db, found);
             return self.remove_stream_items(id, (group.number, None), &ranks, &named);
         }
         stream.remove_group(name, group);
@@ -229,13 +226,7 @@ impl Shard {
 
     /// Changes a packed stream with a patch. Returns false, with nothing changed, if a full rewrite
     /// is needed.
-    fn patch_stream(
-        &mut self,
-        db: DbId,
-        key: KeyRef<'_>,
-        found: FoundKey,
-        changes: &StreamChanges,
-    ) -> Result<bool, Error> {
+    fn patch_stream(&mut self, found: FoundKey, changes: &StreamChanges) -> Result<bool, Error> {
         let mut builder = std::mem::take(&mut self.patch_builder);
         let bytes_max = self.packed_stream_bytes_max();
         let is_patch = self.load_patch(found, &mut builder).as_ref().is_some_and(|base| {
@@ -243,7 +234,7 @@ impl Shard {
                 && changes.iter().all(|change| patch(&mut builder, base, change))
                 && builder.is_within(base, bytes_max)
         });
-        let done = if is_patch { self.put_patch(db, key, found, &mut builder) } else { Ok(false) };
+        let done = if is_patch { self.put_patch(found, &mut builder) } else { Ok(false) };
         self.patch_builder = builder;
         done
     }

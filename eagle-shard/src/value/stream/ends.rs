@@ -11,9 +11,7 @@ use eagle_pmem::{CollectionId, RecordSizes};
 
 use super::{StreamId, StreamMeta, StreamView, item};
 use crate::{
-    call::DbId,
     error::Error,
-    keyspace::FoundKey,
     shard::Shard,
     value::{
         PackedLimits,
@@ -96,11 +94,9 @@ impl Shard {
     /// Out of memory. Nothing was changed.
     pub fn change_stream_ends(
         &mut self,
-        (db, found): (DbId, FoundKey),
         EndChange { stream, trimmed, .. }: EndChange,
         new: Option<(&StreamMeta, &[u8])>,
     ) -> Result<(), Error> {
-        self.record_access(db, found);
         let ranges = if trimmed.is_empty() { &[] } else { std::slice::from_ref(&trimmed) };
         let plan = self.collections.get(stream).plan_removal(&self.log, ranges);
         let mut sizes =
@@ -138,7 +134,11 @@ mod tests {
     use std::{collections::VecDeque, ops::ControlFlow};
 
     use super::*;
-    use crate::{call::UnixMs, shard::ShardConfig, tests::execute};
+    use crate::{
+        call::{DbId, UnixMs},
+        shard::ShardConfig,
+        tests::execute,
+    };
 
     const DB: DbId = DbId(0);
     const NOW: UnixMs = UnixMs(1);

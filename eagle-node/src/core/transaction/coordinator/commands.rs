@@ -212,6 +212,8 @@ async fn msetnx(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
     steps.send_split(data::EXISTS);
     let found = steps.responses().await.iter().map(|part| reply_integer(part) as usize).sum();
     if data::multi_key::may_set(meta.spec, *args, now.unix, found, keys.len()) != Ok(true) {
+        steps.send_split(&data::USE_KEYS);
+        steps.responses().await;
         return steps.reply(|reply| reply.integer(0));
     }
     for to in steps.buffers.split.cores.clone() {
@@ -250,6 +252,8 @@ async fn smove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
         steps.call(0, remove, &source).await;
     } else if reply_integer(steps.call(0, data::EXISTS, &source[..1]).await) == 1 {
         steps.call(1, has, &destination).await;
+        steps.send_split(&data::USE_KEYS);
+        steps.responses().await;
     }
     steps.reply(|reply| reply.integer(is_member))
 }
@@ -288,6 +292,8 @@ async fn lmove(steps: &mut CommandSteps<'_, '_>) -> StepsOutcome {
             steps.call(1, push, &pushed).await;
             steps.call(0, pop, &[&args[1], items.len().to_string().as_bytes()]).await;
             return steps.reply(|reply| list_move.write_reply(&items, reply));
+        } else if !items.is_empty() {
+            steps.call(0, &data::USE_KEYS, &[&args[1]]).await;
         }
     }
     match spec.flags.contains(CommandFlags::BLOCKING) {

@@ -145,6 +145,7 @@ impl<'h> CommandSteps<'_, 'h> {
             &data::FETCH_RESULT,
             &data::EXPORT,
             &data::VIEW_KEYS,
+            &data::USE_KEYS,
             &data::internal::linked::READ_WITH_LINKS,
             &data::stream::wait::CHECK_READY,
         ];

@@ -99,7 +99,6 @@ impl Shard {
             let (list, range) = (Some((found, pop.len)), pop.index..pop.index + 1);
             return self.splice_list_of_len(db, key, list, range, &[]).map(drop);
         };
-        self.record_access(db, found);
         self.reserve_space(REMOVAL_BYTES_MAX)?;
         let (log, needs_group) = (&mut self.log, !removal.is_single_record());
         if needs_group {
