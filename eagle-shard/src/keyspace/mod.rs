@@ -312,9 +312,8 @@ impl Shard {
         if found.entry.has_expiry() { self.record(found).expiry().map(UnixMs) } else { None }
     }
 
-    /// The key's idle time in milliseconds: whole seconds for two minutes, then rounded to 10
-    /// seconds, 100 seconds and 20 minutes, up to [`crate::IDLE_SECONDS_MAX`]. `None` under an LFU
-    /// policy.
+    /// The key's idle time in milliseconds: whole seconds for two minutes, then rounded to steps
+    /// of 10 seconds to 2 days, up to [`crate::IDLE_SECONDS_MAX`]. `None` under an LFU policy.
     #[must_use]
     pub fn idle_ms(&self, found: FoundKey) -> Option<u64> {
         match self.evictor.metric() {

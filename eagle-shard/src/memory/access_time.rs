@@ -2,9 +2,10 @@
 //! extra memory.
 //!
 //! ```text
-//!  9     8 7               0
+//!  9     8 7 6             0
 //!  ├───────┼────────────────┤
-//!  │ level │ stamp  mod 256 │   LRU: time of the last access, in units of 1, 8, 64 or 1024 s by level
+//!  │ 0     │ second mod 256 │   LRU, level 0: the time of the last access
+//!  │ level+1 │ unit mod 128 │   LRU, levels 1 to 6: the same in units of 8 s to 36 hours
 //!  │ epoch │ count          │   LFU: Redis' counter; epoch: when it last decayed, mod 4
 //!  └───────┴────────────────┘
 //! ```
@@ -13,7 +14,7 @@
 //! second, and only if that changes the bits, so a hot key's entry is written once a second. Stamps
 //! wrap around, so an aging pass must visit the whole index at least every [`AGING_PERIOD_SECONDS`]
 //! ([`AccessMetric::age_stamp`]). It moves long-idle keys to the next level, whose unit is at most
-//! an eighth of the idle time, and clamps keys that are older than the last level can represent.
+//! a twelfth of the idle time, and clamps keys that are older than the last level can represent.
 //!
 //! **LFU** uses a logarithmic counter that behaves like Redis': an access increments it with a
 //! probability that falls with the count and `lfu-log-factor`, and it is decremented every
@@ -31,27 +32,57 @@ use crate::call::UnixMs;
 /// A pass of aging must visit each entry at least once in this time.
 pub(crate) const AGING_PERIOD_SECONDS: u64 = 128;
 
-/// Log2 of a unit's length in seconds, by level.
-const UNIT_SECONDS_LOG2: [u32; 4] = [0, 3, 6, 10];
-/// Units after which a stamp moves to the next level, or is clamped. Low enough that the stamp does
-/// not wrap before the next pass.
-const UNITS_MAX: [u64; 4] = [120, 230, 240, 240];
-/// Granularity of reported idle times in seconds, by level. No unit is longer.
-const REPORTED_SECONDS: [u64; 4] = [1, 10, 100, 1200];
-/// The longest idle time that can be represented: about 68 hours.
-pub const IDLE_SECONDS_MAX: u64 = UNITS_MAX[3] << UNIT_SECONDS_LOG2[3];
+/// One level of LRU stamps.
+#[derive(Clone, Copy)]
+struct StampLevel {
+    /// Its lowest stamp.
+    first: u16,
+    /// Selects the time in a stamp.
+    mask: u64,
+    /// Log2 of a unit's length in seconds.
+    unit_bits: u32,
+    /// The idle time at which a stamp moves to the next level, or is clamped.
+    seconds_max: u64,
+    /// Granularity of reported idle times in seconds: a round number that is at least a unit.
+    reported_seconds: u64,
+}
 
+impl StampLevel {
+    const fn new(level: u16, unit_bits: u32, units_max: u64, reported_seconds: u64) -> Self {
+        let (first, mask) = match level {
+            0 => (0, STAMP_MASK),
+            _ => ((level + 1) << COARSE_BITS, (1 << COARSE_BITS) - 1),
+        };
+        // A stamp does not wrap before the next pass.
+        assert!(((units_max + 1) << unit_bits) + AGING_PERIOD_SECONDS < (mask - 1) << unit_bits);
+        Self { first, mask, unit_bits, seconds_max: units_max << unit_bits, reported_seconds }
+    }
+
+    #[inline]
+    const fn of(stamp: u16) -> Self {
+        LEVELS[(stamp as usize >> COARSE_BITS & 7).saturating_sub(1)]
+    }
+}
+
+const LEVELS: [StampLevel; 7] = [
+    StampLevel::new(0, 0, 120, 1),
+    StampLevel::new(1, 3, 108, 10),
+    StampLevel::new(2, 6, 120, 100),
+    StampLevel::new(3, 9, 123, 600),
+    StampLevel::new(4, 12, 123, 2 * 3600),
+    StampLevel::new(5, 15, 123, 12 * 3600),
+    StampLevel::new(6, 17, 123, 48 * 3600),
+];
+/// The longest idle time that can be represented: about 186 days.
+pub const IDLE_SECONDS_MAX: u64 = LEVELS[6].seconds_max;
+
+/// The bits of a count, or of the time on level 0.
 const STAMP_BITS: u32 = 8;
 const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
+/// The bits of the time on the other levels.
+const COARSE_BITS: u32 = 7;
 
-// On every level, a stamp does not wrap before the next pass.
-const fn survives_period(level: usize) -> bool {
-    let bits = UNIT_SECONDS_LOG2[level];
-    ((UNITS_MAX[level] + 1) << bits) + AGING_PERIOD_SECONDS < (STAMP_MASK - 1) << bits
-}
-const _: () =
-    assert!(survives_period(0) && survives_period(1) && survives_period(2) && survives_period(3));
-// Nor do the two epoch bits, with at most one decay a minute.
+// The two epoch bits do not wrap before the next pass, with at most one decay a minute.
 const _: () = assert!(AGING_PERIOD_SECONDS < 3 * 60);
 
 /// The count of a new key (`LFU_INIT_VAL`).
@@ -139,8 +170,7 @@ impl AccessMetric {
         match self {
             Self::Lru => {
                 let idle = idle_seconds(stamp, now);
-                let level = level(stamp);
-                if idle < UNITS_MAX[level] << UNIT_SECONDS_LOG2[level] {
+                if idle < StampLevel::of(stamp).seconds_max {
                     stamp
                 } else {
                     stamp_for_idle(now, idle)
@@ -170,36 +200,40 @@ fn second_stamp(now: UnixMs) -> u16 {
     ((now.0 / 1000) & STAMP_MASK) as u16
 }
 
-#[inline]
-const fn level(stamp: u16) -> usize {
-    (stamp >> STAMP_BITS) as usize & 3
-}
-
 /// The LRU stamp of a key that was last accessed `idle_seconds` ago.
 pub(crate) fn stamp_for_idle(now: UnixMs, idle_seconds: u64) -> u16 {
     let second = now.0 / 1000;
     let idle = idle_seconds.min(IDLE_SECONDS_MAX).min(second);
-    let level =
-        (0..3).find(|level| idle < UNITS_MAX[*level] << UNIT_SECONDS_LOG2[*level]).unwrap_or(3);
-    (level << STAMP_BITS) as u16
-        | (((second - idle) >> UNIT_SECONDS_LOG2[level]) & STAMP_MASK) as u16
+    let level = LEVELS.iter().find(|level| idle < level.seconds_max).unwrap_or(&LEVELS[6]);
+    level.first | (((second - idle) >> level.unit_bits) & level.mask) as u16
 }
 
 /// The idle time of an LRU stamp in seconds, counted from the end of its unit.
 #[inline]
 pub(crate) fn idle_seconds(stamp: u16, now: UnixMs) -> u64 {
-    let (second, bits) = (now.0 / 1000, UNIT_SECONDS_LOG2[level(stamp)]);
-    let units = (second >> bits).wrapping_sub(u64::from(stamp)) & STAMP_MASK;
-    let within = second & ((1 << bits) - 1);
+    let StampLevel { unit_bits, mask, .. } = StampLevel::of(stamp);
+    seconds_since(stamp, (unit_bits, mask), now)
+}
+
+#[inline]
+fn seconds_since(stamp: u16, (unit_bits, mask): (u32, u64), now: UnixMs) -> u64 {
+    let second = now.0 / 1000;
+    let units = (second >> unit_bits).wrapping_sub(u64::from(stamp)) & mask;
+    let within = second & ((1 << unit_bits) - 1);
     // An access within the current unit counts as now.
-    if units == 0 { 0 } else { ((units - 1) << bits) + within + 1 }
+    if units == 0 { 0 } else { ((units - 1) << unit_bits) + within + 1 }
+}
+
+/// Converts an LRU stamp of EagleDB 0.4.0, which had four levels of 256 stamps each.
+pub(crate) fn from_four_levels(stamp: u16, now: UnixMs) -> u16 {
+    let unit_bits = [0, 3, 6, 10][usize::from(stamp >> STAMP_BITS & 3)];
+    stamp_for_idle(now, seconds_since(stamp, (unit_bits, STAMP_MASK), now))
 }
 
 /// The idle time reported to clients, rounded to the stamp's precision.
 pub(crate) fn reported_idle_seconds(stamp: u16, now: UnixMs) -> u64 {
-    let level = level(stamp);
-    let (half_unit, step) = ((1 << UNIT_SECONDS_LOG2[level]) / 2, REPORTED_SECONDS[level]);
-    (idle_seconds(stamp, now) + half_unit + step / 2) / step * step
+    let StampLevel { unit_bits, reported_seconds: step, .. } = StampLevel::of(stamp);
+    (idle_seconds(stamp, now) + (1 << unit_bits) / 2 + step / 2) / step * step
 }
 
 /// The count of an LFU stamp, after decay up to now.
@@ -237,26 +271,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_time_is_exact_for_minutes_and_to_an_eighth_for_days() {
+    fn idle_time_is_exact_for_minutes_and_to_a_tenth_for_months() {
         // With an aging pass at least every AGING_PERIOD_SECONDS, the error stays within these
         // bounds.
         let start = 1_700_000_123_456;
         for phase in [0, 1, 255, 511, 777] {
             let begin = UnixMs(start + phase * 1000);
             let mut stamp = AccessMetric::Lru.initial_stamp(begin);
-            for second in 0..IDLE_SECONDS_MAX + 100_000 {
+            let passes =
+                (1024..IDLE_SECONDS_MAX + 1_000_000).step_by(AGING_PERIOD_SECONDS as usize);
+            for second in (0..1024).chain(passes) {
                 let now = UnixMs(begin.0 + second * 1000);
                 if second % AGING_PERIOD_SECONDS == 0 {
                     stamp = AccessMetric::Lru.age_stamp(stamp, now);
                 }
                 let idle = idle_seconds(stamp, now);
-                if second < UNITS_MAX[0] {
+                if second < LEVELS[0].seconds_max {
                     assert_eq!(idle, second);
                 } else if second < IDLE_SECONDS_MAX {
-                    assert!(idle.abs_diff(second) <= second / 6, "{idle} s shown after {second} s");
+                    assert!(
+                        idle.abs_diff(second) <= second / 10,
+                        "{idle} s shown after {second} s"
+                    );
                 } else {
                     assert!(
-                        idle >= IDLE_SECONDS_MAX - (2 << UNIT_SECONDS_LOG2[3]),
+                        idle >= IDLE_SECONDS_MAX - (2 << LEVELS[6].unit_bits),
                         "{idle} s shown after {second} s"
                     );
                 }
@@ -276,7 +315,8 @@ mod tests {
         // A round number is reported unchanged, whenever it is set.
         for second in 0..3000 {
             let now = UnixMs(1_700_000_000_000 + 1000 * second);
-            for idle in [0, 1, 119, 120, 500, 1000, 1830, 3600, 15_300, 86_400, 172_800] {
+            for idle in [0, 1, 119, 120, 500, 1000, 1800, 15_000, 86_400, 30 * 86_400, 180 * 86_400]
+            {
                 assert_eq!(reported_idle_seconds(stamp_for_idle(now, idle), now), idle);
             }
         }

@@ -370,6 +370,9 @@ impl CheckpointIndex {
             let order = images.order;
             loaded.ordered_indexes.push((parse_id(id)?, order, images.into_entries()?));
         }
+        if let Some(clock) = loaded.access_clock {
+            loaded.databases.iter_mut().for_each(|it| clock.convert_stamps(&mut it.key_index));
+        }
         // Their order affects background work, and a random test must repeat with its seed.
         loaded.collections.sort_unstable_by_key(|(id, _)| id.raw());
         loaded.ordered_indexes.sort_unstable_by_key(|(id, ..)| id.raw());

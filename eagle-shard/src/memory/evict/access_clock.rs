@@ -11,14 +11,16 @@ use super::EvictionOrder;
 use crate::{
     background::AgingPass,
     call::UnixMs,
-    memory::access_time::{AccessInfo, AccessMetric},
+    dash::{Dash, IndexEntry, SegmentId},
+    memory::access_time::{AccessInfo, AccessMetric, from_four_levels},
     shard::Shard,
 };
 
 /// What is needed to read the access stamps of a saved index.
 ///
 /// ```text
-///  word 0   bit 63: 1 │ 34: is_resetting │ 33: is_used │ 32: LFU │ 31..0: lfu-decay-time
+///  word 0   bit 63: 1 │ 35: seven levels │ 34: is_resetting │ 33: is_used │ 32: LFU
+///           31..0: lfu-decay-time
 ///  word 1   the upper 32 bits of the time
 ///  word 2   the lower 32 bits
 /// ```
@@ -30,9 +32,14 @@ pub(crate) struct SavedAccessClock {
     pub(crate) is_used: bool,
     /// Some stamps are still of the other metric.
     is_resetting: bool,
+    /// The stamps are the LRU stamps of 0.4.0.
+    has_four_levels: bool,
 }
 
 const MARKER: u64 = 1 << 63;
+/// Valid LRU stamps in the current encoding. [`IS_RESETTING`] is set with it, so that a release
+/// that does not know this bit discards the stamps.
+const HAS_SEVEN_LEVELS: u64 = 1 << 35;
 const IS_RESETTING: u64 = 1 << 34;
 const IS_USED: u64 = 1 << 33;
 const IS_LFU: u64 = 1 << 32;
@@ -42,7 +49,8 @@ const _: () = assert!(MARKER >> eagle_pmem::CollectionId::BITS != 0);
 impl SavedAccessClock {
     pub(crate) fn to_words(self) -> [u64; 3] {
         let metric = match self.metric {
-            AccessMetric::Lru => 0,
+            AccessMetric::Lru if self.is_resetting || self.has_four_levels => 0,
+            AccessMetric::Lru => HAS_SEVEN_LEVELS | IS_RESETTING,
             AccessMetric::Lfu { decay_minutes, .. } => IS_LFU | u64::from(decay_minutes),
         };
         let flags = IS_USED * u64::from(self.is_used) + IS_RESETTING * u64::from(self.is_resetting);
@@ -56,8 +64,20 @@ impl SavedAccessClock {
             time: UnixMs(upper << u32::BITS | lower),
             metric: if flags & IS_LFU == 0 { AccessMetric::Lru } else { lfu },
             is_used: flags & IS_USED != 0,
-            is_resetting: flags & IS_RESETTING != 0,
+            is_resetting: flags & (IS_RESETTING | HAS_SEVEN_LEVELS) == IS_RESETTING,
+            has_four_levels: flags & (IS_LFU | HAS_SEVEN_LEVELS) == 0,
         })
+    }
+
+    /// Converts the stamps of a saved index to the current encoding.
+    pub(crate) fn convert_stamps(self, index: &mut Dash) {
+        let convert = |entry: IndexEntry| {
+            entry.with_access_stamp(from_four_levels(entry.access_stamp(), self.time))
+        };
+        let mut segment = SegmentId::FIRST;
+        while self.has_four_levels && index.update_entries(segment, convert).is_some() {
+            segment = segment.next();
+        }
     }
 }
 
@@ -84,6 +104,7 @@ impl Shard {
             metric: self.evictor.metric,
             is_used: matches!(order, Some(EvictionOrder::Lru | EvictionOrder::Lfu)),
             is_resetting: self.access_aging.reset,
+            has_four_levels: false,
         }
     }
 

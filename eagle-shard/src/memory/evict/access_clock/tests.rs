@@ -183,3 +183,22 @@ fn a_start_with_the_other_metric_resets_the_stamps() {
         assert!((0..KEYS).all(|number| cache.score(number) == initial), "{after:?}");
     }
 }
+
+#[test]
+fn the_idle_times_of_the_previous_encoding_are_converted() {
+    // Read as they are, hours would become months. The previous release must discard ours.
+    let mut cache = PersistentCache::filled(EvictionOrder::Lru);
+    let (clock, name) = (cache.shard.save_access_clock(), 0_u32.to_le_bytes());
+    let [flags, upper, lower] = clock.to_words();
+    assert_ne!(flags & IS_RESETTING, 0);
+    assert_eq!(SavedAccessClock::from_words([flags, upper, lower]), Some(clock));
+    let old = SavedAccessClock::from_words([MARKER | IS_USED, upper, lower]).expect("a clock");
+    for (level, unit_bits, idle) in [(0, 0, 100), (1, 3, 1500), (2, 6, 9000), (3, 10, 200_000)] {
+        let stamp = level << 8 | u16::from(((clock.time.0 / 1000 - idle) >> unit_bits) as u8);
+        let found = cache.shard.find_after_reserve(DB, cache.shard.key(&name));
+        let index = &mut cache.shard.databases[0].key_index;
+        index.set_access_stamp(found.pos, found.entry.with_access_stamp(stamp));
+        old.convert_stamps(index);
+        assert!(cache.score(0).abs_diff(idle) <= idle / 10, "{idle}: {}", cache.score(0));
+    }
+}
