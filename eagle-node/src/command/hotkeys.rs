@@ -91,6 +91,9 @@ fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
             _ if is_keyword(arg, "SAMPLE") => {
                 settings.sample_ratio = parse_bounded(&mut options, 1, i64::MAX)?;
             }
+            _ if is_keyword(arg, "SLOTS") && !settings.slots.is_empty() => {
+                return Err(Error::Message("ERR SLOTS is given twice"));
+            }
             _ if is_keyword(arg, "SLOTS") => {
                 for _ in 0..parse_bounded(&mut options, 1, i64::from(u16::MAX))? {
                     let slot = parse_bounded(&mut options, 0, i64::from(u16::MAX))?;
@@ -101,7 +104,9 @@ fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
         }
     }
     settings.slots.sort_unstable();
-    settings.slots.dedup();
+    if settings.slots.array_windows().any(|[one, next]| one == next) {
+        return Err(Error::Message("ERR a slot is named twice"));
+    }
     Ok(settings)
 }
 
@@ -273,6 +278,10 @@ mod tests {
         // results remain until RESET.
         let mut fixture = TestNode::new(2, Config::default());
         let (one, other) = (fixture.connect(0), fixture.connect(1));
+        for slots in ["2 7 7", "1 7 SLOTS 1 8"] {
+            let reply = fixture.call(one, &format!("HOTKEYS START METRICS 1 CPU SLOTS {slots}"));
+            assert!(reply.ends_with(" twice\r\n"), "{reply}");
+        }
         assert_eq!(fixture.call(one, "HOTKEYS GET"), "$-1\r\n");
         fixture.call(one, "SET before 1");
         let start = "HOTKEYS START METRICS 2 NET CPU COUNT 3 DURATION 5";

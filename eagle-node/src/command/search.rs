@@ -82,6 +82,12 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
             call.reply.ok();
             return Ok(StartOutcome::Replied);
         }
+        // No node knows whether the others use the index, so it would never expire.
+        true if call.spec.indexes == eagle_shard::spec::IndexAccess::Created
+            && core.shard().catalog().key_access(call.spec.indexes, call.args).deletes =>
+        {
+            return Err(Error::Message("ERR TEMPORARY is not supported in a cluster"));
+        }
         true if is_locked => {
             return Err(Error::Message("ERR In a cluster, no transaction changes indexes"));
         }
@@ -483,6 +489,15 @@ mod tests {
         assert_eq!(request(&mut fixture, one, "FT._LIST"), "*0");
         assert_eq!(request(&mut fixture, other, "KEYS *"), "*1 $5 other");
         assert_eq!(fixture.requests_in_flight(), 0);
+    }
+
+    #[test]
+    fn a_cluster_refuses_a_temporary_index() {
+        // It would keep the index and its documents for good.
+        let mut fixture = TestNode::clustered(1, &[]);
+        let client = fixture.connect(0);
+        let reply = fixture.call(client, "FT.CREATE i TEMPORARY 10 SCHEMA t TEXT");
+        assert_eq!(reply, "-ERR TEMPORARY is not supported in a cluster\r\n");
     }
 
     #[test]

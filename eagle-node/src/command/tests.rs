@@ -38,6 +38,8 @@ const DIFFERENCES: &[(&str, &str, &str)] = &[
     ("set", "arguments: (name condition", "Redis 8.4 has three more comparisons than Valkey"),
     ("hscan", "arguments: (name novalues", "the version that brought it is named"),
     ("zscan", "arguments: (name noscores", "NOSCORES came after Redis 7.2"),
+    ("bitcount", "arguments: (name range", "only Valkey takes a start without an end"),
+    ("bitcount", "history: [8.", "only Valkey takes a start without an end"),
     ("bitop", "arguments: (name operation", NEWER),
     ("bitop", "history: [8.", NEWER),
     ("xadd", "arguments: (name condition", NEWER),

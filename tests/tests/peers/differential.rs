@@ -43,15 +43,11 @@ fn changed_in_7_2(name: &str, args: &[Vec<u8>]) -> bool {
     }
 }
 
-/// Whether Redis cannot serve as the oracle. Only Valkey accepts a `BITCOUNT` without an end, and
-/// Redis 8.8 replies twice to a `SET` with `GET` and a malformed digest.
+/// Whether Redis cannot serve as the oracle. Redis 8.8 replies twice to a `SET` with `GET` and a
+/// malformed digest.
 fn has_no_oracle(name: &str, args: &[Vec<u8>]) -> bool {
     let has = |option: &str| args.iter().any(|word| word.eq_ignore_ascii_case(option.as_bytes()));
-    match name {
-        "bitcount" => args.len() == 3,
-        "set" => has("GET") && (has("IFDEQ") || has("IFDNE")),
-        _ => false,
-    }
+    name == "set" && has("GET") && (has("IFDEQ") || has("IFDNE"))
 }
 
 /// How the two replies to a command are compared.

@@ -243,8 +243,6 @@ impl CommandMix {
         let syntax = command.spec.syntax;
         let may_expire =
             command.spec.writes() && (syntax.contains("seconds") || syntax.contains("period"));
-        // Valkey, and so EagleDB, takes a start without an end.
-        let is_extension = lists("bitcount", command.spec.name) && command.args.len() == 3;
         // Such scores are all at one place, and equal distances have no order.
         let is_undefined = command.has_word("STOREDIST");
         // Redis cuts this index to 32 bits.
@@ -256,7 +254,7 @@ impl CommandMix {
         let is_slow = lists("lcs", command.spec.name) && self.recipe.has("large-values");
         let is_unfit = NEEDS.iter().any(is_missing)
             || is_slow
-            || (is_extension || is_undefined || is_cut) && self.recipe.has("redis")
+            || (is_undefined || is_cut) && self.recipe.has("redis")
             || may_expire && !self.recipe.allows_expiry();
         command.key_indices().iter().all(is_own) && !is_unfit
     }

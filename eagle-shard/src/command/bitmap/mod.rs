@@ -70,17 +70,14 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "bitcount",
         work: WorkBound::Unbounded,
-        syntax: "key [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
+        syntax: "key [range: start end [unit@7.0.0: BYTE | BIT]]",
         arity: -2,
         flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::RO_ACCESS)],
         since: "2.6.0",
         complexity: "O(N)",
         summary: "Counts the 1 bits of a string, or of a range of it.",
-        history: &[
-            ("7.0.0", "The range can have a unit: `BYTE|BIT`."),
-            ("8.0.0", "`end` defaults to the end of the string."),
-        ],
+        history: &[("7.0.0", "The range can have a unit: `BYTE|BIT`.")],
         value_reads: ValueReads::Planned(|value, call| plan_range(value, call, 2)),
         run: CommandRunner::Shard(bitcount),
         ..BITMAP_DEFAULTS
@@ -162,9 +159,8 @@ fn bitcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key_at(shard, call, 1)?;
     let limits = match call.args.len() {
         2 => None,
-        3..=5 => {
-            let start = args::integer(call.arg(2)?)?;
-            let end = call.args.get(3).map_or(Ok(-1), args::integer)?;
+        4..=5 => {
+            let (start, end) = (args::integer(call.arg(2)?)?, args::integer(call.arg(3)?)?);
             Some((start, end, RangeUnit::parse(call.args.get(4))?))
         }
         _ => return Err(Error::Syntax),

@@ -77,6 +77,10 @@ pub(super) fn parse(args: Args<'_>) -> Result<Box<dyn LabelQuery>, Error> {
             if query.excludes_empty && grouping.is_some() {
                 return Err(tsdb!("EXCLUDEEMPTY is not allowed with GROUPBY"));
             }
+            let next = after(rest, EXCLUDE_EMPTY).and_then(|behind| behind.get(0));
+            if next.is_some_and(|arg| arg.contains(&b'=')) {
+                return Err(tsdb!("EXCLUDEEMPTY must not be followed by a filter"));
+            }
             query.grouping = grouping.map(|it| parse_grouping(it, &range)).transpose()?;
             query.range = Some(range);
             list("FILTER").ok_or(tsdb!("missing FILTER argument"))?
