@@ -79,18 +79,35 @@ mod tests {
     use crate::config::Config;
 
     #[test]
+    fn swapping_in_an_expired_key_does_not_change_a_missing_one() {
+        // The key is missing before and after, although nothing has removed it yet.
+        for (ttl_ms, reply) in [(5, "*0\r\n"), (5000, "*-1\r\n")] {
+            let mut fixture = TestNode::new(1, Config::default());
+            fixture.cores[0].engine.shard.active_expire = false;
+            let (client, other) = (fixture.connect(0), fixture.connect(0));
+            fixture.call(other, "SELECT 3");
+            fixture.call(other, &format!("SET lease old PX {ttl_ms}"));
+            fixture.advance(50);
+            fixture.call(client, "WATCH lease");
+            fixture.call(other, "SWAPDB 0 3");
+            fixture.call(client, "MULTI");
+            assert_eq!(fixture.call(client, "EXEC"), reply);
+        }
+    }
+
+    #[test]
     fn replies_are_those_of_redis() {
-        // Recorded from Valkey 8.1.8, on one, two and three shards.
+        // On one, two and three shards. Unlike Redis, Valkey aborts after a stray MULTI or WATCH.
         for cores in 1..4 {
             let mut fixture = TestNode::new(cores, Config::default());
             let client = fixture.connect(0);
             for (request, reply) in [
                 ("MULTI", "+OK"),
-                ("MULTI", "-ERR Command not allowed inside a transaction"),
-                ("EXEC", "-EXECABORT Transaction discarded because of previous errors."),
+                ("MULTI", "-ERR MULTI calls can not be nested"),
+                ("EXEC", "*0"),
                 ("MULTI", "+OK"),
-                ("WATCH a", "-ERR Command not allowed inside a transaction"),
-                ("EXEC", "-EXECABORT Transaction discarded because of previous errors."),
+                ("WATCH a", "-ERR WATCH inside MULTI is not allowed"),
+                ("EXEC", "*0"),
                 ("WATCH a", "+OK"),
                 ("SET a 1", "+OK"),
                 ("MULTI", "+OK"),

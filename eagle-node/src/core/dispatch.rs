@@ -663,8 +663,7 @@ impl Core {
         args: Args<'_>,
     ) -> DispatchFlow {
         if row.spec.flags.contains(CommandFlags::NO_MULTI) {
-            let line = "ERR Command not allowed inside a transaction";
-            return session.reply_error(line);
+            return self.refuse_in_multi(session, row);
         }
         if let Some(NodeHandler::Script { source, .. }) = self.handler_of(row)
             && let Err(line) = self.check_queued_script(session, source, args)

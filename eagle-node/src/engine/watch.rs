@@ -108,7 +108,7 @@ impl WatchedKeys {
                 let (db, key) = (watch.db, shard.key(key));
                 watch.is_dirty = watch.existed
                     || !shard.is_key_in_memory(db, key.hashed)
-                    || shard.contains_key(db, key);
+                    || shard.contains_key(db, key) && !shard.is_expired(db, key);
             }
         }
     }

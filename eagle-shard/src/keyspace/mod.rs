@@ -220,6 +220,12 @@ impl Shard {
         self.find_even_if_expired(db, key).filter(|found| !self.has_expired(*found, now))
     }
 
+    /// Whether a key in the index had expired at the time of the last command.
+    #[must_use]
+    pub fn is_expired(&self, db: DbId, key: KeyRef<'_>) -> bool {
+        self.expiry_of(db, key).is_some_and(|at| at <= self.now)
+    }
+
     /// When a key in the index expires, or has expired.
     #[must_use]
     pub fn expiry_of(&self, db: DbId, key: KeyRef<'_>) -> Option<UnixMs> {
@@ -605,7 +611,8 @@ impl Shard {
         entry: IndexEntry,
         expiry: Option<UnixMs>,
     ) {
-        let entry = entry.with_access_stamp(found.entry.access_stamp()).with_expiry(expiry.is_some());
+        let entry =
+            entry.with_access_stamp(found.entry.access_stamp()).with_expiry(expiry.is_some());
         if entry == found.entry && expiry.is_none() {
             return;
         }

@@ -551,6 +551,7 @@ impl Core {
             };
         let redirect = match lacks_lease && keys.is_empty() {
             true => SlotRedirect::ClusterDown,
+            false if is_exec && session.slot_check != SlotCheck::Unchecked && session.has_cross_slot_channel() => SlotRedirect::CrossSlot,
             false => self.redirect_for_keys(spec, &keys, session.slot_check).or_else(|| {
                 // A script waits for a promotion too, instead of running as read-only.
                 let waits = spec.group == CommandGroup::Scripting && self.is_promotion_pending();

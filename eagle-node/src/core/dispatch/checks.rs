@@ -231,6 +231,24 @@ impl Core {
         session.reply_error([EXEC_ABORTED.as_bytes(), reason].concat())
     }
 
+    /// Refuses a command that cannot be queued. As in Redis, a stray `MULTI` or `WATCH` counts as a
+    /// failed call, and leaves the transaction intact.
+    #[cold]
+    pub(super) fn refuse_in_multi(
+        &mut self,
+        session: &mut Session,
+        row: &'static CommandRow,
+    ) -> DispatchFlow {
+        let line = match (row.spec.group, row.spec.keys) {
+            (CommandGroup::Transactions, []) => "ERR MULTI calls can not be nested",
+            (CommandGroup::Transactions, _) => "ERR WATCH inside MULTI is not allowed",
+            _ => return session.reply_error("ERR Command not allowed inside a transaction"),
+        };
+        self.metrics.stats.count_call(row);
+        session.replies.origin = ReplyOrigin::Started(row);
+        session.reply(|reply| reply.error_line(line))
+    }
+
     /// Records a denied command in the ACL log.
     pub(super) fn log_denied_command(
         &mut self,

@@ -32,6 +32,7 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     command::{DEL, args::database},
     memory::admission::WriteRefusal,
+    slot::SlotId,
     spec::{CommandFlags, CommandGroup, CommandSpec, DatabaseAccess},
 };
 
@@ -102,6 +103,8 @@ pub(crate) struct MultiState {
     pub(super) contents: PlanBuilder,
     /// The database of the last valid `SELECT` among them.
     selected_db: Option<DbId>,
+    /// The slots of their shard channels.
+    channel_slots: Vec<SlotId>,
     /// A request was refused, so `EXEC` runs nothing.
     is_dirty: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
@@ -241,6 +244,10 @@ impl Core {
                 && let Ok(db) = database(&args[*at], self.config.databases)
             {
                 transaction.selected_db = Some(db);
+            }
+            if spec.group == CommandGroup::PubSub {
+                let channels = spec.shard_channels.iter().flat_map(|range| range.indices(args));
+                transaction.channel_slots.extend(channels.map(|at| SlotId::of(&args[at])));
             }
             if linked::announce(self, spec, args) {
                 transaction.contents.needs |= TransactionNeeds::NEW_LINK;

@@ -4,6 +4,7 @@ use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::{DbId, UnixMs},
     memory::admission::WriteRefusal,
+    slot::SlotId,
     spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 
@@ -15,7 +16,7 @@ use crate::{
         locks::LockedKeys,
         transaction::{key_analysis::KeyScope, plan::builder::PlanBuilder},
     },
-    engine::request::{ReplyUse, RequestScope},
+    engine::request::{ReplyUse, RequestScope, SlotCheck},
     origin::TurnTime,
 };
 
@@ -83,6 +84,17 @@ impl Session {
     /// The keys of the queued requests, if there is a transaction.
     pub(crate) fn queued_keys(&self) -> Option<Args<'_>> {
         self.transaction.as_ref().map(|transaction| transaction.contents.keys.as_args())
+    }
+
+    /// Whether a queued shard channel is in another slot than the other channels and the keys.
+    pub(crate) fn has_cross_slot_channel(&self) -> bool {
+        let checked = self.transaction.as_ref().filter(|_| self.slot_check != SlotCheck::Unchecked);
+        checked.is_some_and(|queued| {
+            queued.channel_slots.split_first().is_some_and(|(slot, others)| {
+                let key = queued.contents.keys.as_args().get(0).map(SlotId::of);
+                others.iter().chain(&key).any(|other| other != slot)
+            })
+        })
     }
 
     /// Whether its transaction may use keys of a slot that is being imported.
