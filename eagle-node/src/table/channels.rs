@@ -17,8 +17,10 @@ const CHANNELS: CommandSpec = CommandSpec {
     ..CommandSpec::BLANK
 };
 
-/// Template of the commands that subscribe and unsubscribe.
-const SUBSCRIBE: CommandSpec = CommandSpec { allowed_when_subscribed: true, ..CHANNELS };
+const UNSUBSCRIBE: CommandSpec = CommandSpec { allowed_when_subscribed: true, ..CHANNELS };
+
+const SUBSCRIBE: CommandSpec =
+    CommandSpec { flags: CHANNELS.flags.union(CommandFlags::DENYOOM), ..UNSUBSCRIBE };
 
 const PUBLISH: CommandSpec = CommandSpec {
     flags: CommandFlags::PUBSUB
@@ -121,7 +123,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         arity: -1,
         complexity: "O(N) for N patterns",
         summary: "Ends the given pattern subscriptions, or all of them.",
-        ..SUBSCRIBE
+        ..UNSUBSCRIBE
     },
     CommandSpec {
         name: "spublish",
@@ -161,7 +163,7 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         since: "7.0.0",
         complexity: "O(N) for N shard channels",
         summary: "Ends the given shard channel subscriptions, or all of them.",
-        ..SUBSCRIBE
+        ..UNSUBSCRIBE
     },
     CommandSpec {
         name: "unsubscribe",
@@ -169,6 +171,6 @@ pub(crate) const SPECS: &[CommandSpec] = &[
         arity: -1,
         complexity: "O(N) for N channels",
         summary: "Ends the given channel subscriptions, or all of them.",
-        ..SUBSCRIBE
+        ..UNSUBSCRIBE
     },
 ];

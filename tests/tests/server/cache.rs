@@ -421,6 +421,23 @@ fn deleted_keys_free_their_space() {
 }
 
 #[test]
+fn a_full_server_refuses_libraries_and_subscriptions() {
+    // They take memory too. Leaving a channel is still possible.
+    let server = ServerProcess::eagledb(&["--shards", "2", "--pool", "none"]);
+    let mut conn = RawClient::connect(server.address());
+    conn.call(&["SET", "key", &"v".repeat(100_000)]);
+    conn.call(&["CONFIG", "SET", "maxmemory", "1"]);
+    let is_refused = |reply| matches!(reply, RespValue::Error(line) if line.starts_with(b"OOM"));
+    wait_until("it is full", || is_refused(conn.call(&["SET", "more", "1"])));
+    let library = "#!lua name=one\nredis.register_function('one', function() return 1 end)";
+    assert!(is_refused(conn.call(&["FUNCTION", "LOAD", library])));
+    for name in ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"] {
+        assert!(is_refused(conn.call(&[name, "channel"])), "{name}");
+    }
+    assert!(!is_refused(conn.call(&["UNSUBSCRIBE", "channel"])));
+}
+
+#[test]
 fn idle_times_and_counts_survive_a_restart_a_snapshot_and_a_full_sync() {
     // Without a pool, the server starts from its snapshot. The replica has other shards.
     let metrics = [("allkeys-lru", "IDLETIME", 7000..9000), ("volatile-lfu", "FREQ", 77..78)];

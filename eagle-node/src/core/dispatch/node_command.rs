@@ -5,7 +5,7 @@
 //! the client's core merges those into the reply.
 
 use eagle_resp::{Args, Reply};
-use eagle_shard::spec::CommandFlags;
+use eagle_shard::{memory::admission::WriteRefusal, spec::CommandFlags};
 
 use super::{SCRATCH_CAPACITY_MAX, context::DispatchFlow};
 use crate::{
@@ -38,6 +38,9 @@ impl Core {
         if shares_users && let Some(flow) = users::check_confirmed(self, session, (row, args), now)
         {
             return flow;
+        }
+        if row.spec.flags.contains(CommandFlags::DENYOOM) && self.is_out_of_memory(session) {
+            return session.reply_error(WriteRefusal::Memory.line());
         }
         // Log lines of admin commands always identify the connection. Those of other commands only
         // do at verbose levels.
@@ -82,6 +85,14 @@ impl Core {
             self.reply_scratch = out;
         }
         flow
+    }
+
+    /// Whether `maxmemory` refuses a node command that takes memory, such as `SUBSCRIBE`. The
+    /// limits of the pool do not concern it.
+    fn is_out_of_memory(&mut self, session: &Session) -> bool {
+        session.scope().may_wait()
+            && self.config.replica.is_primary()
+            && self.engine.admit_write(0, session.options.source) == Err(WriteRefusal::Memory)
     }
 
     /// Acts on the outcome of a handler. `reply` is what the handler has written.
