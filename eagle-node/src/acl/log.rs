@@ -1,11 +1,8 @@
-//! The log of denied commands and logins, for `ACL LOG`. Each core has its own log, newest first,
-//! and the command merges them.
+//! The log of denied commands and logins, for `ACL LOG`. All threads share it.
 //!
 //! A repeat within a minute increments an existing entry. As in Redis, only the ten newest entries
-//! are searched for a match, so a client that is denied repeatedly costs little. The merge across
-//! cores compares all entries.
+//! are searched for a match, so a client that is denied repeatedly costs little.
 
-use eagle_shard::compact_sort::CompactSort;
 use std::collections::VecDeque;
 
 /// Identical denials within this many milliseconds share one entry.
@@ -86,7 +83,7 @@ pub struct AclLogEntry {
     pub user: Vec<u8>,
     /// The client of the latest occurrence, in `CLIENT LIST` format.
     pub client: Vec<u8>,
-    /// Unique on the node, increasing.
+    /// The log sets it: one more than that of the entry before.
     pub id: u64,
     /// The first occurrence, in Unix milliseconds.
     pub created_ms: u64,
@@ -108,19 +105,17 @@ impl AclLogEntry {
         if other.updated_ms >= self.updated_ms {
             (self.updated_ms, self.client) = (other.updated_ms, other.client);
         }
-        if other.id < self.id {
-            (self.id, self.created_ms) = (other.id, other.created_ms);
-        }
     }
 }
 
 /// Maximum bytes stored of a key, user name or client line, since an entry outlives its client.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
-/// A core's entries, newest first.
+/// The entries, newest first.
 #[derive(Clone, Debug, Default)]
 pub struct AclLog {
     entries: VecDeque<AclLogEntry>,
+    next_id: u64,
 }
 
 impl AclLog {
@@ -141,7 +136,8 @@ impl AclLog {
                 self.entries.push_front(existing);
             }
             None => {
-                self.entries.push_front(entry);
+                self.entries.push_front(AclLogEntry { id: self.next_id, ..entry });
+                self.next_id += 1;
                 self.entries.truncate(len_max);
             }
         }
@@ -152,29 +148,11 @@ impl AclLog {
         self.entries.clear();
     }
 
-    /// Its entries, newest first.
+    /// Its newest entries, newest first.
     #[must_use]
-    pub fn entries(&self) -> Vec<AclLogEntry> {
-        self.entries.iter().cloned().collect()
+    pub fn newest(&self, count: usize) -> Vec<AclLogEntry> {
+        self.entries.iter().take(count).cloned().collect()
     }
-}
-
-/// Merges the logs of all cores into at most `count` entries, newest first.
-#[must_use]
-pub fn merge_logs(logs: Vec<Vec<AclLogEntry>>, count: usize) -> Vec<AclLogEntry> {
-    let mut all: Vec<AclLogEntry> = Vec::new();
-    for (nth, log) in logs.into_iter().enumerate() {
-        for entry in log {
-            // The entries of a single core are already grouped.
-            match all.iter_mut().find(|existing| nth > 0 && existing.is_same(&entry)) {
-                Some(existing) => existing.merge(entry),
-                None => all.push(entry),
-            }
-        }
-    }
-    all.compact_sort_by_key(|entry| std::cmp::Reverse(entry.updated_ms));
-    all.truncate(count);
-    all
 }
 
 #[cfg(test)]
@@ -207,7 +185,7 @@ mod tests {
     #[test]
     fn repeated_denials_share_one_entry() {
         // A group keeps its first ID and moves to the front. After a minute a repeat gets a new
-        // entry. The length limit holds.
+        // entry. IDs have no gaps, and the length limit holds.
         let mut log = AclLog::default();
         for (id, object, at_ms) in
             [(0, "x", 0), (1, "y", 5), (2, "x", 10), (3, "y", 70_000), (4, "z", 70_001)]
@@ -215,24 +193,9 @@ mod tests {
             log.record(entry(id, object, at_ms), 3);
         }
         assert_eq!(
-            summarize(&log.entries()),
-            [(4, 1, "z".into()), (3, 1, "y".into()), (0, 2, "x".into())]
+            summarize(&log.newest(9)),
+            [(3, 1, "z".into()), (2, 1, "y".into()), (0, 2, "x".into())]
         );
-        assert_eq!(log.entries()[2].client, b"id=2");
-    }
-
-    #[test]
-    fn matching_entries_of_several_cores_are_merged() {
-        // The counts are added, and the timestamps span all occurrences.
-        let logs = vec![
-            vec![entry(1, "x", 5), entry(0, "y", 1)],
-            vec![entry(3, "x", 9), entry(2, "z", 7)],
-        ];
-        let all = merge_logs(logs, 2);
-        assert_eq!(summarize(&all), [(1, 2, "x".into()), (2, 1, "z".into())]);
-        assert_eq!(
-            (all[0].created_ms, all[0].updated_ms, &all[0].client[..]),
-            (5, 9, &b"id=3"[..])
-        );
+        assert_eq!(log.newest(9)[2].client, b"id=2");
     }
 }

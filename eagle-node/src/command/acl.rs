@@ -13,7 +13,7 @@ use eagle_shard::{
 use crate::{
     acl::{
         AclDenial, AclUser, AuthorChanged, DEFAULT_USER,
-        log::{AclLogEntry, merge_logs},
+        log::AclLogEntry,
         selector::{self, AclSelector},
     },
     config::Config,
@@ -50,7 +50,8 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
         "acl|load",
         NodeHandler::AllCores { begin: load_begin, per_core: users::load_change, merge: merge_ok },
     ),
-    ("acl|log", NodeHandler::AllCores { begin: log_begin, per_core: log_each, merge: log_merge }),
+    // Such a handler waits for the earlier commands of its pipeline, which other cores may deny.
+    ("acl|log", NodeHandler::AllCores { begin: log, per_core: log_each, merge: merge_ok }),
     (
         "acl|save",
         NodeHandler::AllCores {
@@ -336,54 +337,30 @@ fn save_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Err
     Ok(StartOutcome::BackgroundJob(JobTask::SaveUsers))
 }
 
-fn log_begin(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+fn log(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 3 {
         reply_subcommand_arity_error(call, "ACL");
         return Ok(StartOutcome::Replied);
     }
-    match call.args.get(2) {
-        None => Ok(StartOutcome::FanOutWith(DEFAULT_LOG_COUNT)),
-        Some(arg) if is_keyword(arg, "RESET") => Ok(StartOutcome::FanOut),
-        Some(arg) => Ok(StartOutcome::FanOutWith(args::integer(arg)?)),
-    }
-}
-
-fn is_log_reset(args: eagle_resp::Args<'_>) -> bool {
-    args.get(2).is_some_and(|arg| is_keyword(arg, "RESET"))
-}
-
-fn log_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let id = core.id();
-    let log = core.acl_log_mut();
-    if is_log_reset(call.args) {
-        log.clear();
-        return CoreReport { core: id, payload: ReportPayload::Done };
-    }
-    CoreReport { core: id, payload: ReportPayload::AclLog(log.entries()) }
-}
-
-fn log_merge(
-    core: &mut Core,
-    call: &MergeCall<'_>,
-    reports: Vec<CoreReport>,
-    reply: &mut Reply<'_>,
-) {
-    if is_log_reset(call.args) {
-        core.shared().port_denials.log().clear();
-        return reply.ok();
-    }
-    let entries = |report: CoreReport| match report.payload {
-        ReportPayload::AclLog(entries) => entries,
-        other => unreachable!("expected ACL denials, got {other:?}"),
+    let count = match call.args.get(2) {
+        None => DEFAULT_LOG_COUNT,
+        Some(arg) if is_keyword(arg, "RESET") => {
+            core.shared().acl_log().clear();
+            call.reply.ok();
+            return Ok(StartOutcome::Replied);
+        }
+        Some(arg) => args::integer(arg)?,
     };
-    let len_max = usize::try_from(core.config().acllog_max_len).unwrap_or(usize::MAX);
-    let count = usize::try_from(call.merge_arg).unwrap_or(0).min(len_max);
-    let of_ports = core.shared().port_denials.log().entries();
-    let entries = merge_logs(reports.into_iter().map(entries).chain([of_ports]).collect(), count);
-    reply.array(entries.len());
+    let entries = core.shared().acl_log().newest(usize::try_from(count).unwrap_or(0));
+    call.reply.array(entries.len());
     for entry in &entries {
-        describe_entry(entry, call.now.unix.0, reply);
+        describe_entry(entry, call.now.unix.0, &mut call.reply);
     }
+    Ok(StartOutcome::Replied)
+}
+
+fn log_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 fn describe_entry(entry: &AclLogEntry, now_ms: u64, reply: &mut Reply<'_>) {

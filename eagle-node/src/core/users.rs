@@ -374,7 +374,7 @@ impl Core {
     ) {
         self.metrics.stats.acl_denials[denied as usize] += 1;
         let [object, user] = object_and_user;
-        let (id, at_ms) = (self.shared.next_acl_log_id(), now.unix.0);
+        let at_ms = now.unix.0;
         let entry = acl::log::AclLogEntry {
             count: 1,
             reason: denied,
@@ -382,17 +382,12 @@ impl Core {
             object: object.to_vec(),
             user: user.to_vec(),
             client: client_info::format_client_info(session, command, now).trim_end().into(),
-            id,
+            id: 0,
             created_ms: at_ms,
             updated_ms: at_ms,
         };
         let len_max = usize::try_from(self.config.acllog_max_len).unwrap_or(usize::MAX);
-        self.metrics.acl_log.record(entry, len_max);
-    }
-
-    /// The ACL log of this core.
-    pub fn acl_log_mut(&mut self) -> &mut acl::log::AclLog {
-        &mut self.metrics.acl_log
+        self.shared.acl_log().record(entry, len_max);
     }
 }
 

@@ -85,7 +85,7 @@ pub struct SharedState {
     config_version: CachePadded<AtomicU64>,
     acl_version: CachePadded<AtomicU64>,
     client_ids: AtomicU64,
-    denial_ids: AtomicU64,
+    acl_log: std::sync::Mutex<crate::acl::log::AclLog>,
     /// The next entry IDs of the command logs: slow commands, large requests and large replies.
     log_ids: [AtomicU64; 3],
     pub(crate) client_permits: client_permits::ClientPermits,
@@ -320,7 +320,7 @@ impl SharedState {
             config_version: CachePadded::default(),
             acl_version: CachePadded::default(),
             client_ids: AtomicU64::new(1),
-            denial_ids: AtomicU64::new(0),
+            acl_log: std::sync::Mutex::default(),
             log_ids: Default::default(),
             client_permits: client_permits::ClientPermits::default(),
             run_id: random_hex_id(&mut fastrand::Rng::with_seed(seed)),
@@ -457,11 +457,6 @@ impl SharedState {
     /// The next client ID: unique and increasing.
     pub(crate) fn next_client_id(&self) -> u64 {
         self.client_ids.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// The next ACL log entry ID: unique and increasing.
-    pub(crate) fn next_acl_log_id(&self) -> u64 {
-        self.denial_ids.fetch_add(1, Ordering::Relaxed)
     }
 
     /// The next entry ID of a command log: unique within it, and increasing.

@@ -13,14 +13,12 @@ use self::{
     call_times::CallTimes, hot_keys::HotKeys, slowlog::CommandLog, stats::CoreStats,
     timing::TimingSamples,
 };
-use crate::{acl, origin::ConnId, shared::subscribers::SubscriberCores};
+use crate::{origin::ConnId, shared::subscribers::SubscriberCores};
 
 /// The metrics of a core.
 pub(crate) struct CoreMetrics {
     /// Its counters.
     pub stats: CoreStats,
-    /// Its ACL log.
-    pub acl_log: acl::log::AclLog,
     /// Its timing samples, which find slow commands.
     pub timing: TimingSamples,
     /// Its command timers.
@@ -40,7 +38,6 @@ impl CoreMetrics {
     pub(crate) fn new(stats: CoreStats, timing: TimingSamples, call_times: CallTimes) -> Self {
         Self {
             stats,
-            acl_log: acl::log::AclLog::default(),
             timing,
             call_times,
             monitor: MonitorState::default(),

@@ -5,7 +5,6 @@ use std::ops::Range;
 use eagle_shard::{DataDigest, call::DbId, error::Error};
 
 use crate::{
-    acl,
     core::{
         metrics::{
             hot_keys, slowlog,
@@ -49,8 +48,6 @@ pub enum ReportPayload {
     Counts(Vec<u64>),
     /// Names of channels or patterns: for `PUBSUB`.
     Names(Vec<Vec<u8>>),
-    /// Its ACL log: for `ACL LOG`.
-    AclLog(Vec<acl::log::AclLogEntry>),
     /// Its slow or large commands: for `SLOWLOG` and `COMMANDLOG`.
     CommandLog(Vec<slowlog::CommandLogEntry>),
     /// Its part of `HOTKEYS`, if requested.

@@ -1,13 +1,13 @@
 //! The check of a login, which all ports share: the client ports, `sentinel-port` and the admin
 //! port. So a guess counts towards the same limit wherever it is made.
 //!
-//! A core records a failure in its own ACL log. The other threads have none, so they share
-//! [`PortDenials`], which `ACL LOG` and `INFO` add to those of the cores.
+//! A core counts its own failures. The other threads share [`PortDenials`], which `INFO` adds to
+//! the counts of the cores.
 
 mod limiter;
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
+    Arc, MutexGuard, PoisonError,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -53,17 +53,15 @@ impl LoginError {
 /// The failed logins at the ports that no core serves.
 #[derive(Debug, Default)]
 pub(crate) struct PortDenials {
-    log: Mutex<AclLog>,
     pub(crate) count: AtomicU64,
 }
 
-impl PortDenials {
-    pub(crate) fn log(&self) -> MutexGuard<'_, AclLog> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl SharedState {
+    /// The log of denied commands and logins.
+    pub(crate) fn acl_log(&self) -> MutexGuard<'_, AclLog> {
+        self.acl_log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Checks a login. `known` is the user that has this name, if there is one.
     pub(crate) fn check_login<'a>(
         &self,
@@ -109,12 +107,12 @@ impl SharedState {
                 object: b"AUTH".to_vec(),
                 user: name.to_vec(),
                 client: client.into(),
-                id: self.next_acl_log_id(),
+                id: 0,
                 created_ms: now.unix.0,
                 updated_ms: now.unix.0,
             };
             let len_max = usize::try_from(config.acllog_max_len).unwrap_or(usize::MAX);
-            self.port_denials.log().record(entry, len_max);
+            self.acl_log().record(entry, len_max);
         }
         result
     }
