@@ -313,11 +313,11 @@ pub(crate) fn write_value(
     write::value(shard, found, Some(shard.record(found).key()), format, file);
 }
 
-/// Serializes a stream's idempotent producers and the entries that `XNACK` released, for
-/// [`format::AUX_PRODUCERS`]. `None` if it has neither.
+/// Serializes a stream's idempotent producers, the entries that `XNACK` released and the active
+/// times of its consumers, for [`format::AUX_PRODUCERS`]. `None` if it has none of these.
 pub(crate) fn dump_producers(stream: &StreamView<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::new();
-    (stream.has_producers() || stream::has_released(stream))
+    (stream.has_producers() || stream::has_released(stream) || stream::has_active_times(stream))
         .then(|| stream::write_producers(stream, &mut out))?;
     Some(out)
 }

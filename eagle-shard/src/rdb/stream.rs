@@ -55,6 +55,9 @@ const PRODUCERS_MARKER: &[u8] = AUX_PRODUCERS;
 /// not read it.
 const RELEASED_MARKER: &[u8] = b"released";
 
+/// Begins the active times of consumers, which come last. The encoding of Redis 7.0 lacks them.
+const ACTIVE_MARKER: &[u8] = b"active";
+
 /// A consumer group that was read.
 #[derive(Debug, Default, PartialEq)]
 struct GroupValue {
@@ -93,6 +96,19 @@ impl GroupValue {
             && self.consumers.last().is_some_and(|(name, ..)| name == PLACEHOLDER_CONSUMER)
             && self.pending.iter().all(|(id, pending)| !is_last(pending) || ids.contains(id));
         self.released = released;
+    }
+
+    /// Emits the commands that set the times of its consumers, after all claims.
+    fn emit_time_commands<E>(&self, key: &[u8], emit: CommandSink<'_, E>) -> Result<(), E> {
+        for (name, seen_ms, active_ms) in self.real_consumers() {
+            let times = std::iter::once(seen_ms).chain(active_ms);
+            let times = Vec::from_iter(times.map(|ms| (*ms).min(i64::MAX as u64).to_string()));
+            let mut argv: Vec<&[u8]> =
+                vec![b"XCLAIM", key, &self.name, name, b"0", b"FORCE", b"JUSTID", b"KEEPDELETED"];
+            argv.extend(times.iter().flat_map(|time| [&b"TIME"[..], time.as_bytes()]));
+            emit(&argv)?;
+        }
+        Ok(())
     }
 
     /// Emits the commands that release entries, which must already be pending.
@@ -137,7 +153,19 @@ impl StreamValue {
             (0..count).map(|_| Some((reader.string()?, reader.string()?, read_raw_id(reader)?)));
         self.idempotent_ids = ids.collect::<Option<_>>()?;
         self.meta.producers = producers;
-        self.read_released(reader)
+        self.read_released(reader);
+        self.read_active_times(reader)
+    }
+
+    /// Reads the output of [`write_active_times`].
+    fn read_active_times(&mut self, reader: &mut RdbReader<'_>) -> Option<()> {
+        reader.0 = reader.0.strip_prefix(ACTIVE_MARKER)?;
+        for group in &mut self.groups {
+            for (.., active_ms) in group.consumers.get_mut(..reader.count()?)? {
+                *active_ms = Some(reader.number()?).filter(|ms| *ms != u64::MAX);
+            }
+        }
+        Some(())
     }
 
     /// Reads the output of [`write_released`].
@@ -260,6 +288,7 @@ impl StreamValue {
                 emit(&[&head[..], &tail[..]].concat())?;
             }
             group.emit_release_commands(key, emit)?;
+            group.emit_time_commands(key, emit)?;
         }
         let producers = self.meta.producers;
         // The target may have other defaults, with which it would keep fewer IDs.
@@ -475,7 +504,7 @@ pub(super) fn write(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     stream.for_each_group(|name, group| write_group(stream, name, group, out));
 }
 
-/// Writes a stream's producer state and released entries.
+/// Writes a stream's producer state, released entries and active times.
 pub(super) fn write_producers(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     out.put(PRODUCERS_MARKER);
     let ProducerStats { duration_s, ids_max, added, duplicates } = stream.metadata().producers;
@@ -489,6 +518,27 @@ pub(super) fn write_producers(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     if has_released(stream) {
         write_released(stream, out);
     }
+    if has_active_times(stream) {
+        write_active_times(stream, out);
+    }
+}
+
+/// Whether some consumer's active time is not its seen time, which a reader assumes otherwise.
+pub(super) fn has_active_times(stream: &StreamView<'_>) -> bool {
+    let mut differs = false;
+    stream.for_each_group(|_, group| {
+        stream.for_each_consumer(group, |_, it| differs |= it.active_ms != Some(it.seen_ms));
+    });
+    differs
+}
+
+/// Writes for each group when each of its consumers last got an entry.
+fn write_active_times(stream: &StreamView<'_>, out: &mut impl RdbSink) {
+    out.put(ACTIVE_MARKER);
+    stream.for_each_group(|_, group| {
+        put_number(out, stream.consumer_count(group) as u64);
+        stream.for_each_consumer(group, |_, it| put_number(out, it.active_ms.unwrap_or(u64::MAX)));
+    });
 }
 
 /// Whether some group has released entries.

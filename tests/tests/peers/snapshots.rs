@@ -216,6 +216,39 @@ fn a_snapshot_preserves_stream_idempotency_state() {
 }
 
 #[test]
+fn consumers_keep_their_times_in_a_copy() {
+    // One has stopped, one gets no more entries, and one never got any. A short stream loads as one
+    // value, and a long one by commands.
+    let clock = TestClock::new();
+    let variables: Vec<_> = clock.variables().into_iter().collect();
+    let node = ServerProcess::eagledb_with(&variables, &["--pool", "none"]);
+    let mut conn = RawClient::connect(node.address());
+    let value = (0..500).map(|_| fastrand::alphanumeric()).collect::<String>();
+    for (key, entries) in [("short", 3), ("long", 1000)] {
+        conn.run_pipeline((0..entries).map(|_| format!("XADD {key} * field {value}")));
+        conn.call(&["XGROUP", "CREATE", key, "g", "0"]);
+        for (name, count) in [("stopped", "1"), ("starved", "0"), ("new", "1"), ("starved", "1")] {
+            conn.call(&["XREADGROUP", "GROUP", "g", name, "COUNT", count, "STREAMS", key, ">"]);
+            clock.advance(Duration::from_secs(5));
+        }
+    }
+    assert_eq!(conn.call(&["SAVE"]), ok());
+    let snapshot = snapshot_of(&node);
+    let arguments = ["--pool", "none", "--load-snapshot", snapshot.to_str().expect("text")];
+    let copy = ServerProcess::eagledb_with(&variables, &arguments);
+    let mut other = RawClient::connect(copy.address());
+    let consumers =
+        |conn: &mut RawClient, key| conn.call_when_ready(&["XINFO", "CONSUMERS", key, "g"]);
+    for key in ["short", "long"] {
+        let expected = consumers(&mut conn, key);
+        assert_eq!(consumers(&mut other, key), expected, "{key}");
+        let RespValue::Bulk(payload) = conn.call(&["DUMP", key]) else { panic!("no payload") };
+        assert_eq!(conn.command(&[b"RESTORE", b"copy", b"0", &payload, b"REPLACE"]), ok());
+        assert_eq!(consumers(&mut conn, "copy"), expected, "{key}");
+    }
+}
+
+#[test]
 fn deleted_entries_stay_pending_in_a_snapshot() {
     // They were deleted or trimmed, from streams that load as one value or entry by entry.
     let node = ServerProcess::eagledb(&["--pool", "none"]);

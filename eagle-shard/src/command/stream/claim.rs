@@ -200,16 +200,28 @@ fn write_claimed_list(
 #[derive(Default)]
 struct ClaimOptions {
     delivered_ms: Option<i64>,
+    /// The `TIME` before the last one.
+    earlier_time_ms: Option<i64>,
     deliveries: Option<u64>,
     is_forced: bool,
     /// `KEEPDELETED`, an EagleDB extension: deleted entries stay pending. It is used to load a
-    /// snapshot, which may contain such entries.
+    /// snapshot, which may contain such entries. Without IDs, it sets the consumer's seen time to
+    /// the first `TIME`, and its active time to the second. For 0.4.0, that form changes nothing.
     keeps_deleted: bool,
     just_ids: bool,
     last: StreamId,
 }
 
 impl ClaimOptions {
+    /// Sets the times of a consumer that is being loaded.
+    fn set_times(&self, consumer: &mut StreamConsumer) {
+        let times = self.earlier_time_ms.into_iter().chain(self.delivered_ms);
+        let mut times = times.map(|ms| ms.max(0).unsigned_abs());
+        if let Some(seen_ms) = times.next() {
+            (consumer.seen_ms, consumer.active_ms) = (seen_ms, times.next());
+        }
+    }
+
     /// Parses the options from an argument on. For an unknown option, writes the error reply and
     /// returns `None`.
     fn parse(call: &mut Call<'_>, mut at: usize) -> Result<Option<Self>, Error> {
@@ -235,7 +247,8 @@ impl ClaimOptions {
                     2
                 }
                 Some(text) if is_keyword(option, "TIME") => {
-                    options.delivered_ms = Some(integer(text, BAD_TIME_OPTION)?);
+                    options.earlier_time_ms =
+                        options.delivered_ms.replace(integer(text, BAD_TIME_OPTION)?);
                     2
                 }
                 Some(text) if is_keyword(option, "RETRYCOUNT") => {
@@ -279,6 +292,9 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     let is_new = stream.consumer(group, call.arg(3)?).is_none();
     let mut consumer = claiming_consumer(&mut stream, &mut group, call)?;
+    if options.keeps_deleted && ids.is_empty() {
+        options.set_times(&mut consumer);
+    }
     let mut claimed = Vec::new();
     for id in ids {
         let before = stream.pending(group, id);
@@ -297,16 +313,13 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let delivery_count = options
             .deliveries
             .unwrap_or(pending.delivery_count_after(u64::from(!options.just_ids)));
-        stream.set_pending(
-            group,
-            id,
-            PendingEntry {
-                consumer: consumer.number,
-                delivered_ms,
-                delivery_count,
-                release_order: 0,
-            },
-        );
+        let pending = PendingEntry {
+            consumer: consumer.number,
+            delivered_ms,
+            delivery_count,
+            release_order: 0,
+        };
+        stream.set_pending(group, id, pending);
         consumer.active_ms = Some(now_ms);
         claimed.push(id);
     }

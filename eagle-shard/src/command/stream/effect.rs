@@ -266,8 +266,11 @@ fn propagate_claimed(
     propagate_pending(&stream, [key, group, consumer], &claimed, out);
     propagate_group(&stream, key, group, out);
     // Only `KEEPDELETED` leaves such entries pending. The commands above have removed them.
+    // Without IDs, it sets the consumer's times.
     let group = stream.group(group)?;
-    if claimed.iter().any(|id| !stream.contains(*id) && stream.pending(group, *id).is_some()) {
+    let sets_times = claimed.is_empty()
+        && first.is_some_and(|at| executed.args.from(at).iter().any(|it| it.eq_ignore_ascii_case(b"KEEPDELETED")));
+    if sets_times || claimed.iter().any(|id| !stream.contains(*id) && stream.pending(group, *id).is_some()) {
         out.add_for_newer_servers(&executed.args.iter().collect::<Vec<_>>());
     }
     Some(())
