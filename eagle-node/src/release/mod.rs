@@ -59,7 +59,7 @@ pub const RELEASES: &[ReleaseSpec] = &[
     },
     ReleaseSpec {
         number: "0.5.0",
-        formats: FormatVersions { pool: 12, indexes: 3, backup: 2, stream: 3, cluster: 4 },
+        formats: FormatVersions { pool: 12, indexes: 3, backup: 2, stream: 4, cluster: 4 },
     },
 ];
 

@@ -21,7 +21,7 @@ pub(crate) const FILE_NAME: &str = "eagle.features";
 #[derive(Debug)]
 pub struct FeatureState {
     version: AtomicU32,
-    /// The pool format of that version, for the shards.
+    /// The pool and stream formats of that version, for the shards.
     pub(crate) pool_format: FormatLimit,
     /// `None` if the node keeps no data on disk. The lock serializes changes.
     file: Mutex<Option<PathBuf>>,
@@ -63,6 +63,7 @@ impl Default for FeatureState {
 impl FeatureState {
     fn new(version: FeatureVersion, file: Option<PathBuf>) -> Self {
         let pool_format = FormatLimit::new(version.formats().pool);
+        pool_format.set_stream(version.formats().stream);
         Self {
             version: version.0.into(),
             pool_format,
@@ -115,6 +116,7 @@ impl FeatureState {
 
     fn apply(&self, version: FeatureVersion) {
         self.pool_format.set(version.formats().pool);
+        self.pool_format.set_stream(version.formats().stream);
         self.version.store(version.0, Ordering::Release);
     }
 

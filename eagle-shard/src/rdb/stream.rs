@@ -369,8 +369,7 @@ pub(super) fn read_trailer(
     Some(len)
 }
 
-/// Reads the settings and IDs of idempotent producers in Redis' encoding. The IDs that Redis
-/// derived from fields (`IDMPAUTO`) never match those that EagleDB derives.
+/// Reads the settings and IDs of idempotent producers in Redis' encoding.
 fn read_redis_producers(reader: &mut RdbReader<'_>, value: &mut StreamValue) -> Option<()> {
     // The limits of `XCFGSET`.
     let (duration_s, ids_max) = (reader.number()?.min(86_400), reader.number()?.min(10_000));

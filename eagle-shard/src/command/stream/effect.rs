@@ -77,7 +77,7 @@ fn propagate_added(
     }
     // `IDMP` or `IDMPAUTO`: the replica records the idempotent ID too.
     if let Some((producer, _)) = options.idmp {
-        let name = super::producers::idempotent_id(options.idmp, args.from(fields));
+        let name = super::producers::idempotent_id(shard, options.idmp, args.from(fields));
         out.add_for_newer_servers(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);
     }
     Some(())
@@ -269,8 +269,12 @@ fn propagate_claimed(
     // Without IDs, it sets the consumer's times.
     let group = stream.group(group)?;
     let sets_times = claimed.is_empty()
-        && first.is_some_and(|at| executed.args.from(at).iter().any(|it| it.eq_ignore_ascii_case(b"KEEPDELETED")));
-    if sets_times || claimed.iter().any(|id| !stream.contains(*id) && stream.pending(group, *id).is_some()) {
+        && first.is_some_and(|at| {
+            executed.args.from(at).iter().any(|it| it.eq_ignore_ascii_case(b"KEEPDELETED"))
+        });
+    if sets_times
+        || claimed.iter().any(|id| !stream.contains(*id) && stream.pending(group, *id).is_some())
+    {
         out.add_for_newer_servers(&executed.args.iter().collect::<Vec<_>>());
     }
     Some(())

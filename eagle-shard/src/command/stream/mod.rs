@@ -246,16 +246,18 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.null();
         return Ok(());
     }
-    let name = producers::idempotent_id(options.idmp, fields);
+    let name = producers::idempotent_id(shard, options.idmp, fields);
     let sent = options.idmp.map(|(producer, _)| IdempotencyKey { producer, id: &name });
     let mut meta = stream.metadata();
     meta.producers = old.map_or(shard.value_defaults.producer_settings(), |_| meta.producers);
+    let find = |now_ms| producers::find_duplicate(&stream, (options.idmp, fields), now_ms);
     let duplicate = match sent {
         // The primary has decided. Redis propagates a duplicate with `*`, and others with an ID. At
         // time 0, no idempotent ID has expired.
-        Some(sent) if shard.exec_options.is_replicated => (id == NewId::Auto && old.is_some())
-            .then(|| stream.find_duplicate(sent, 0).unwrap_or(meta.last_id)),
-        sent => sent.and_then(|sent| stream.find_duplicate(sent, call.now.0)),
+        Some(_) if shard.exec_options.is_replicated => {
+            (id == NewId::Auto && old.is_some()).then(|| find(0).unwrap_or(meta.last_id))
+        }
+        sent => sent.and_then(|_| find(call.now.0)),
     };
     if let Some(id) = duplicate {
         // A duplicate need not be propagated to replicas.
@@ -277,7 +279,8 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         options.trim.map_or(0, |trim| trim.entries_to_trim(&stream, Some((id, fields)), &limits));
     let is_plain = sent.is_none()
         && (trimmed == 0 || options.policy == RefPolicy::KeepRef && trimmed <= stream.len());
-    if old.is_some() && is_plain
+    if old.is_some()
+        && is_plain
         && let Some(change) = stream.plan_end_change(trimmed, Some((id, bytes_max)))
     {
         let fields = encode_fields(fields.iter());
@@ -347,7 +350,8 @@ fn xtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut stream = shard.stream(old)?;
     let mut trimmed = trim.map_or(0, |trim| trim.entries_to_trim(&stream, None, &limits));
     let mut removed = Vec::new();
-    if trimmed > 0 && policy == RefPolicy::KeepRef
+    if trimmed > 0
+        && policy == RefPolicy::KeepRef
         && let Some(change) = stream.plan_end_change(trimmed, None)
     {
         shard.change_stream_ends(change, None)?;
@@ -417,9 +421,10 @@ fn plan_add(value: &PlannedValue<'_>, call: &mut Call<'_>) -> Result<(), Error> 
         value.shard.log.allow_fetch_excess();
     }
     let meta = stream.metadata();
-    let name = producers::idempotent_id(options.idmp, fields);
+    let name = producers::idempotent_id(value.shard, options.idmp, fields);
     let sent = options.idmp.map(|(producer, _)| IdempotencyKey { producer, id: &name });
-    sent.map(|sent| stream.find_duplicate(sent, 0));
+    // At this time all have expired, so it tries each ID.
+    producers::find_duplicate(&stream, (options.idmp, fields), u64::MAX);
     stream.set_metadata(meta);
     let id = new_id(id, meta.last_id, call.now.0).ok().filter(|_| stream.is_fetched());
     let Some(id) = id else {

@@ -4,8 +4,7 @@
 //! settings, and `XIDMPRECORD` replicates the IDs.
 //!
 //! The IDs are persisted with the stream, and are included in `DUMP` payloads and `BGSAVE` files,
-//! where EagleDB reads them and Redis and Valkey skip them. The IDs that Redis derives from fields
-//! (`IDMPAUTO`) differ from ours.
+//! where EagleDB reads them and Redis and Valkey skip them.
 //!
 //! `ReplEffect::VerbatimSeparate` replicates a command outside any `MULTI`, because older servers
 //! do not know it. `KeyEvent::INTERNAL` marks the key as written, without a keyspace notification.
@@ -27,7 +26,10 @@ use crate::{
         ValueReads, WorkBound,
     },
     tiering::PlannedValue,
-    value::stream::{IdempotencyKey, producers::derive_idempotency_id},
+    value::stream::{
+        IdempotencyKey, StreamId, StreamView,
+        producers::{derive_idempotency_id, derive_legacy_id},
+    },
 };
 
 pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
@@ -72,16 +74,41 @@ const BAD_SIZE: Error = Error::Message("ERR IDMP-MAXSIZE must be between 1 and 1
 const OTHER_ENTRY: Error =
     Error::Message("ERR IID already exists for this producer with a different stream ID");
 
-/// The idempotent ID of an entry: the one that the producer gave, or else one derived from the
-/// fields. `idmp` is the producer ID with the given ID, if any.
-pub(super) fn idempotent_id(idmp: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
+/// The format of the replication stream from which on `IDMPAUTO` stores the IDs of Redis.
+const REDIS_IDS_VERSION: u32 = 4;
+
+/// The producer ID of an `XADD`, with the idempotent ID if it gives one.
+type IdmpOption<'a> = Option<(&'a [u8], Option<&'a [u8]>)>;
+
+fn pairs(fields: Args<'_>) -> impl Iterator<Item = (&[u8], &[u8])> {
+    fields.iter().zip(fields.iter().skip(1)).step_by(2)
+}
+
+/// The idempotent ID of a new entry: the one that the producer gave, or else one derived from the
+/// fields.
+pub(super) fn idempotent_id(shard: &Shard, idmp: IdmpOption<'_>, fields: Args<'_>) -> Vec<u8> {
     match idmp {
         None => Vec::new(),
         Some((_, Some(idempotent_id))) => idempotent_id.to_vec(),
-        Some((_, None)) => derive_idempotency_id(
-            (0..fields.len()).step_by(2).map(|at| (&fields[at], &fields[at + 1])),
-        )
-        .to_vec(),
+        Some((_, None)) if shard.allows_stream_format(REDIS_IDS_VERSION) => {
+            derive_idempotency_id(pairs(fields)).to_vec()
+        }
+        Some((_, None)) => derive_legacy_id(pairs(fields)).to_vec(),
+    }
+}
+
+/// The entry that an `XADD` repeats. Its ID may be from before or after an upgrade.
+pub(super) fn find_duplicate(
+    stream: &StreamView<'_>,
+    (idmp, fields): (IdmpOption<'_>, Args<'_>),
+    now_ms: u64,
+) -> Option<StreamId> {
+    let (producer, given) = idmp?;
+    let find = |id: &[u8]| stream.find_duplicate(IdempotencyKey { producer, id }, now_ms);
+    match given {
+        Some(id) => find(id),
+        None => find(&derive_idempotency_id(pairs(fields)))
+            .or_else(|| find(&derive_legacy_id(pairs(fields)))),
     }
 }
 

@@ -14,6 +14,7 @@
 use std::ops::ControlFlow;
 
 use sha1::{Digest as _, Sha1};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{StreamId, StreamView, item};
 
@@ -71,9 +72,28 @@ fn digest_of(name: &[u8]) -> NameDigest {
     *Sha1::digest(name).first_chunk().expect("it has 20 bytes")
 }
 
-/// Derives an idempotency ID from an entry's fields, independent of their order.
+/// Derives an idempotency ID from an entry's fields, independent of their order. It is the same as
+/// in Redis 8.8.
 #[must_use]
 pub fn derive_idempotency_id<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 16] {
+    let (mut sums, mut xors) = ([0_u64; 2], [0_u64; 2]);
+    for (field, value) in fields {
+        let mut hasher = Xxh3Default::new();
+        hasher.update(field);
+        hasher.update(&(field.len() as u64).to_le_bytes());
+        hasher.update(value);
+        let hash = hasher.digest128();
+        for (nth, half) in [hash as u64, (hash >> 64) as u64].into_iter().enumerate() {
+            (sums[nth], xors[nth]) = (sums[nth].wrapping_add(half), xors[nth] ^ half);
+        }
+    }
+    let [low, high] = [0, 1].map(|nth| u128::from(sums[nth] ^ xors[1 - nth].rotate_left(1)));
+    (high << 64 | low).to_le_bytes()
+}
+
+/// The ID that EagleDB 0.4.0 derives.
+#[must_use]
+pub fn derive_legacy_id<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 16] {
     let digest = |(field, value): (&[u8], &[u8])| {
         let pair = Sha1::new().chain_update((field.len() as u64).to_le_bytes());
         pair.chain_update(field).chain_update(value).finalize()
@@ -216,5 +236,18 @@ impl StreamView<'_> {
             }
         }
         found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_derived_id_is_that_of_redis() {
+        // Recorded from a DUMP of Redis 8.8.
+        let fields = [("field", "val"), ("ab", "cdefg")];
+        let id = derive_idempotency_id(fields.iter().map(|(a, b)| (a.as_bytes(), b.as_bytes())));
+        assert_eq!(&id, b"N\t\x98\x84\xf6\x93)\xc8\xcaI\x9b\x83r\x86\xdd\xb3");
     }
 }
