@@ -670,7 +670,7 @@ impl ControlPlane {
     pub(super) fn local_node(&self) -> LocalNode {
         let mut local = self.local_node.clone();
         local.feature_version = self.topology().feature_version();
-        local.addresses.public_key.take_if(|_| !local.feature_version.allows_node_keys());
+        local.addresses.limit_to(local.feature_version);
         if local.learns_host {
             local.addresses.host.clone_from(&self.learned_host);
         }

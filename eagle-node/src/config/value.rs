@@ -308,6 +308,14 @@ pub struct AnnounceSettings {
     pub hostname: String,
     /// Its human-readable name, empty for none.
     pub nodename: String,
+    /// Its address for IPv4 clients, if that differs from the one for nodes.
+    pub client_ipv4: String,
+    /// The same for IPv6 clients.
+    pub client_ipv6: String,
+    /// Its port for clients, if that differs from the one for nodes.
+    pub client_port: u16,
+    /// The same with TLS.
+    pub client_tls_port: u16,
 }
 
 /// The endpoint type that is advertised to clients.

@@ -290,6 +290,8 @@ pub enum SlotCheck {
         is_asking: bool,
         /// The client uses TLS, so redirects carry TLS ports.
         uses_tls: bool,
+        /// The client uses IPv6, for which nodes may announce other addresses.
+        uses_ipv6: bool,
         /// The client has sent `READONLY`, so a replica may serve its reads.
         reads_replicas: bool,
     },

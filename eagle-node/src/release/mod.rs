@@ -105,6 +105,11 @@ impl FeatureVersion {
         self.formats().cluster >= 4
     }
 
+    /// Whether the topology has the addresses that nodes announce only to clients.
+    pub(crate) fn allows_client_endpoints(self) -> bool {
+        self.formats().cluster >= 4
+    }
+
     /// Whether a proposal can depend on the version of the shared users.
     pub(crate) fn allows_user_conditions(self) -> bool {
         self.formats().cluster >= 4

@@ -253,8 +253,7 @@ impl Topology {
 
     fn insert_node(&mut self, node: &TopologyNode) {
         let mut node = node.clone();
-        // 0.4.0 drops the key, and all nodes must compute the same topology.
-        node.addresses.public_key.take_if(|_| !self.feature_version.allows_node_keys());
+        node.addresses.limit_to(self.feature_version);
         self.nodes.insert(node.id, node);
     }
 

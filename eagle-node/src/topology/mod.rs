@@ -29,7 +29,7 @@ mod slots;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use eagle_pmem::SlotMap;
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
@@ -155,9 +155,49 @@ pub struct NodeEndpoints {
     /// The key by which the others recognize it. `None` before feature version 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_key: Option<NodePublicKey>,
+    /// Where clients find it, if that is elsewhere. `None` before feature version 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub for_clients: Option<Box<ClientEndpoints>>,
+}
+
+/// The `cluster-announce-client-*` directives of a node. Empty or 0 where one is not set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientEndpoints {
+    /// The address for IPv4 clients.
+    pub ipv4: String,
+    /// The address for IPv6 clients.
+    pub ipv6: String,
+    /// The port for clients without TLS.
+    pub port: u16,
+    /// The port for clients with TLS.
+    pub tls_port: u16,
 }
 
 impl NodeEndpoints {
+    /// The addresses as a client is told them.
+    #[must_use]
+    pub fn for_client(&self, uses_ipv6: bool) -> Cow<'_, Self> {
+        let Some(announced) = &self.for_clients else { return Cow::Borrowed(self) };
+        let mut addresses = self.clone();
+        let host = if uses_ipv6 { &announced.ipv6 } else { &announced.ipv4 };
+        if !host.is_empty() {
+            addresses.host.clone_from(host);
+        }
+        if announced.port > 0 {
+            (addresses.port, addresses.shard_ports) = (announced.port, Vec::new());
+        }
+        if announced.tls_port > 0 {
+            addresses.tls_port = announced.tls_port;
+        }
+        Cow::Owned(addresses)
+    }
+
+    /// Removes what 0.4.0 would drop, so that all nodes compute the same topology.
+    pub(crate) fn limit_to(&mut self, version: crate::release::FeatureVersion) {
+        self.public_key.take_if(|_| !version.allows_node_keys());
+        self.for_clients.take_if(|_| !version.allows_client_endpoints());
+    }
+
     /// The port at which clients find a slot.
     #[must_use]
     pub fn port_of(&self, slot: SlotId, uses_tls: bool) -> u16 {

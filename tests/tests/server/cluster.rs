@@ -432,3 +432,29 @@ fn nodes_speak_tls_with_each_other() {
     let known = |node, args| wait_for(|| known(node, args).ok_or_else(|| "a status".to_owned()));
     assert_eq!((known(&plain, &[]), known(&nodes[0], &tls)), (1, 2));
 }
+
+#[test]
+fn clients_are_told_the_address_that_is_announced_for_them() {
+    // Nothing connects to it. Once the directives are unset, clients get the node's own address.
+    let server = eagle_tests::process::ServerProcess::eagledb(&[
+        "--cluster-enabled",
+        "yes",
+        "--cluster-announce-client-ipv4",
+        "127.0.0.9",
+        "--cluster-announce-client-ipv6",
+        "::1",
+        "--cluster-announce-client-port",
+        "31001",
+    ]);
+    let mut conn = eagle_tests::raw_client::RawClient::connect(server.address());
+    let shows = |conn: &mut eagle_tests::raw_client::RawClient, name: &str| {
+        conn.call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+        let reply = conn.call_raw(&[b"CLUSTER", name.as_bytes()]).escape_ascii().to_string();
+        reply.contains("127.0.0.9") && reply.contains(":31001")
+    };
+    for name in ["SLOTS", "SHARDS", "NODES"] {
+        eagle_tests::wait::wait_until(name, || shows(&mut conn, name));
+    }
+    conn.call(&["CONFIG", "SET", "cluster-announce-client-ipv4", ""]);
+    eagle_tests::wait::wait_until("it is unset", || !shows(&mut conn, "NODES"));
+}

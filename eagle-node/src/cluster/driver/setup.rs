@@ -27,7 +27,7 @@ use crate::{
     },
     release::FeatureVersion,
     shared::SharedState,
-    topology::{NodeEndpoints, NodeId, NodeKey},
+    topology::{ClientEndpoints, NodeEndpoints, NodeId, NodeKey},
 };
 
 /// The offset of the cluster port from the client port.
@@ -103,6 +103,12 @@ pub(super) fn parse_node_address(entry: &str) -> Option<NodeAddress> {
 pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode {
     let announce_config = &config.cluster.announced;
     let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
+    let for_clients = ClientEndpoints {
+        ipv4: announce_config.client_ipv4.clone(),
+        ipv6: announce_config.client_ipv6.clone(),
+        port: announce_config.client_port,
+        tls_port: announce_config.client_tls_port,
+    };
     let addresses = NodeEndpoints {
         host: announce_config.ip.clone(),
         hostname: announce_config.hostname.clone(),
@@ -124,6 +130,7 @@ pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) ->
         sentinel_port: config.cluster.sentinel_port,
         // It is in the state file.
         public_key: None,
+        for_clients: (for_clients != ClientEndpoints::default()).then(|| Box::new(for_clients)),
     };
     let learns_host = announce_config.ip.is_empty();
     LocalNode { incarnation, addresses, learns_host, ..LocalNode::default() }

@@ -33,7 +33,7 @@ fn has_failed(view: &ClusterView, node: &TopologyNode, config: &Config, unix_ms:
 /// The addresses of a node. If this node does not know its own host, it uses the address that the
 /// client connected to.
 fn addresses(view: &ClusterView, node: &TopologyNode, call: &NodeCall<'_>) -> NodeEndpoints {
-    let mut addresses = node.addresses.clone();
+    let mut addresses = node.addresses.for_client(call.session.uses_ipv6()).into_owned();
     if node.id == view.me
         && addresses.host.is_empty()
         && let PeerAddr::Tcp { local, .. } = &call.session.peer
@@ -173,9 +173,10 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     for node in view.topology.nodes() {
         let slots = view.topology.slots_of(node.id);
         // A node may have a port for each core, so its blocks of slots can have different ports.
-        let step = if node.addresses.shard_ports.is_empty() { u16::MAX } else { SLOTS_PER_BLOCK };
+        let own = addresses(&view, node, call);
+        let step = if own.shard_ports.is_empty() { u16::MAX } else { SLOTS_PER_BLOCK };
         for (slot, end) in slots.ranges().flat_map(|range| split_at_multiples(range, step)) {
-            let port = node.addresses.port_of(slot, uses_tls);
+            let port = own.port_of(slot, uses_tls);
             match ranges.last_mut() {
                 Some((_, last, range_port, owner))
                     if *last + 1 == slot.get() && *range_port == port && owner.id == node.id =>
@@ -198,7 +199,8 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
         call.reply.integer(i64::from(last));
         write_slots_node(&view, node, port, config, call);
         for replica in replicas {
-            let port = SlotId::new(first).map(|slot| replica.addresses.port_of(slot, uses_tls));
+            let own = addresses(&view, replica, call);
+            let port = SlotId::new(first).map(|slot| own.port_of(slot, uses_tls));
             write_slots_node(&view, replica, port.unwrap_or_default(), config, call);
         }
     }

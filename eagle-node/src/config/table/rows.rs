@@ -692,6 +692,26 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::U16(field!(cluster.announced.bus_port)),
         "port of this node for nodes, 0 for cluster-port")
         .long("The port at which other nodes find this node. 0 is cluster-port."),
+    live("cluster-announce-client-ipv4", ValueFormat::Custom(CustomSyntax::Ipv4), "",
+        ConfigField::Text(field!(cluster.announced.client_ipv4)),
+        "address of this node for IPv4 clients only")
+        .long("The address that a cluster tells its IPv4 clients for this node. Other nodes do \
+               not use it. \"\" is their address for this node."),
+    live("cluster-announce-client-ipv6", ValueFormat::Custom(CustomSyntax::Ipv6), "",
+        ConfigField::Text(field!(cluster.announced.client_ipv6)),
+        "address of this node for IPv6 clients only")
+        .long("The address that a cluster tells its IPv6 clients for this node. Other nodes do \
+               not use it. \"\" is their address for this node."),
+    live("cluster-announce-client-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(field!(cluster.announced.client_port)),
+        "port of this node for clients only")
+        .long("The port that a cluster tells its clients for this node, also in place of \
+               shard-ports. Other nodes do not use it. 0 is cluster-announce-port."),
+    live("cluster-announce-client-tls-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(field!(cluster.announced.client_tls_port)),
+        "port of this node for TLS clients only")
+        .long("The port that a cluster tells its clients with TLS for this node. Other nodes do \
+               not use it. 0 is cluster-announce-tls-port."),
     live("cluster-announce-hostname", ValueFormat::Custom(CustomSyntax::Hostname), "",
         ConfigField::Text(field!(cluster.announced.hostname)),
         "host name of this node for clients, \"\" for none")

@@ -551,7 +551,7 @@ impl Core {
             };
         let redirect = match lacks_lease && keys.is_empty() {
             true => SlotRedirect::ClusterDown,
-            false if is_exec && session.slot_check != SlotCheck::Unchecked && session.has_cross_slot_channel() => SlotRedirect::CrossSlot,
+            false if is_exec && session.has_cross_slot_channel() => SlotRedirect::CrossSlot,
             false => self.redirect_for_keys(spec, &keys, session.slot_check).or_else(|| {
                 // A script waits for a promotion too, instead of running as read-only.
                 let waits = spec.group == CommandGroup::Scripting && self.is_promotion_pending();
@@ -664,7 +664,9 @@ impl Core {
         keys: impl Iterator<Item = &'k [u8]>,
         slot_check: SlotCheck,
     ) -> Option<SlotRedirect> {
-        let SlotCheck::Checked { is_asking, uses_tls, .. } = slot_check else { return None };
+        let SlotCheck::Checked { is_asking, uses_tls, uses_ipv6, .. } = slot_check else {
+            return None;
+        };
         let slots = self.slot_view.as_deref().filter(|slots| !slots.serves_slot(slot))?;
         if slots.allows_replica_read(spec, slot, slot_check) {
             return None;
@@ -696,8 +698,8 @@ impl Core {
         }
         let address = |node| {
             let Some(node) = view.topology.node(node) else { return ":0".to_owned() };
-            let port = node.addresses.port_of(slot, uses_tls);
-            format!("{}:{port}", endpoint(&node.addresses, &self.config))
+            let addresses = node.addresses.for_client(uses_ipv6);
+            format!("{}:{}", endpoint(&addresses, &self.config), addresses.port_of(slot, uses_tls))
         };
         let serves_import = is_importing && admit_to_import(&self.shared, spec, is_asking);
         if migrating_to.is_none() && !serves_import {

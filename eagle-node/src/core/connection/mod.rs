@@ -112,6 +112,7 @@ pub enum CloseState {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClusterRouting {
     uses_tls: bool,
+    uses_ipv6: bool,
     /// It is connected to a per-shard port.
     is_shard_port: bool,
     /// The sequence number of the command that follows its `ASKING`.
@@ -359,7 +360,12 @@ impl Session {
 
     /// Enables slot checks for its commands.
     pub(super) fn enable_slot_checks(&mut self, uses_tls: bool, is_shard_port: bool) {
-        self.routing = Some(ClusterRouting { uses_tls, is_shard_port, asking_command: None });
+        let uses_ipv6 = match &self.peer {
+            PeerAddr::Tcp { remote, .. } => remote.ip().to_canonical().is_ipv6(),
+            _ => false,
+        };
+        self.routing =
+            Some(ClusterRouting { uses_tls, uses_ipv6, is_shard_port, asking_command: None });
         self.access.needs_checks = true;
     }
 
@@ -388,7 +394,7 @@ impl Session {
         let is_asking = routing.asking_command == Some(self.activity.commands)
             || self.is_asking_in_transaction();
         let (uses_tls, reads_replicas) = (routing.uses_tls, self.options.reads_replicas);
-        SlotCheck::Checked { is_asking, uses_tls, reads_replicas }
+        SlotCheck::Checked { is_asking, uses_tls, uses_ipv6: routing.uses_ipv6, reads_replicas }
     }
 
     /// Whether it may run commands: it has logged in, or need not.
@@ -421,6 +427,11 @@ impl Session {
     #[must_use]
     pub fn uses_tls(&self) -> bool {
         self.routing.is_some_and(|routing| routing.uses_tls)
+    }
+
+    /// Whether it is a client of a cluster that uses IPv6.
+    pub(crate) fn uses_ipv6(&self) -> bool {
+        self.routing.is_some_and(|routing| routing.uses_ipv6)
     }
 
     /// Whether keyless commands apply to one shard only. Cluster clients treat each shard port as a
