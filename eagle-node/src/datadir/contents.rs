@@ -84,6 +84,9 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
         }
         warnings.push(problem);
     }
+    if found.last_run.pools == PoolOrigin::Replaced {
+        warnings.push("The pools are an older copy, and lack the writes since then".into());
+    }
     if has_persistence {
         functions::read(dir)?;
         index_definitions::read(dir)?;
@@ -177,14 +180,27 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     let failed = |error: ImportError| StartError::Import(error.to_string());
     let import = |path: &Path| ImportPlan::for_placed_file(path.into()).map(Some).map_err(failed);
     let plan = ImportPlan::find(config, found.first_pool.is_some(), config.pool != PoolMode::None);
-    let is_retry = matches!(&plan, Ok(Some(plan)) if plan.is_retry());
-    if is_retry || last_run.pools == PoolOrigin::New || !config.replica.primary.is_empty() {
+    if !config.replica.primary.is_empty() {
         return plan.map_err(failed);
     }
-    let placed = placed_files(config, found);
     // Its data then replaces whatever this node loads.
     let has_peer =
         || config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
+    let retry = plan.iter().flatten().find(|plan| plan.is_retry());
+    if let Some(path) = retry.and_then(ImportPlan::missing_file)
+        && !config.accept_damage
+        && !has_peer()
+    {
+        return Err(StartError::Pools(format!(
+            "'{}' was being imported and is gone: put it back, name another file with \
+             'load-snapshot', or start empty with 'accept-damage yes'.",
+            path.display()
+        )));
+    }
+    if retry.is_some() || last_run.pools == PoolOrigin::New {
+        return plan.map_err(failed);
+    }
+    let placed = placed_files(config, found);
     if last_run.pools == PoolOrigin::Missing {
         // Any file may be older than the pools. So they are only replaced by the snapshot that the
         // last run has named, unless the operator has offered another, or by a newer source.

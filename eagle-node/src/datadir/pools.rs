@@ -232,9 +232,6 @@ impl PoolSet {
             // A directory that cannot be probed may be unprotected too.
             are_unprotected: modes.any(|mode| !mode.is_ok_and(|it| it.protection.is_durable())),
         });
-        run_record::recover_last_run(config, &found, &existing_pools)?;
-        // A stage must not reappear once recovery has changed its pool.
-        sync_dirs(&dirs)?;
         Ok(Some(Self {
             dir,
             dirs,
@@ -250,6 +247,14 @@ impl PoolSet {
             shutdown_counts,
             facts: RunFacts::default(),
         }))
+    }
+
+    /// Recovers the stages, once the start has accepted the pools. Beside other pools than their
+    /// own, that would delete the newest writes.
+    pub(crate) fn recover_stages(&self, config: &Config) -> Result<(), StartError> {
+        run_record::recover_last_run(config, &self.found, &self.existing_pools)?;
+        // A stage must not reappear once recovery has changed its pool.
+        sync_dirs(&self.dirs)
     }
 
     /// Saves the replication state. All pools must be synced, and must not change any more.

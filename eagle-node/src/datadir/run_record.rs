@@ -30,7 +30,7 @@ use crate::{
         known_files::{FileFingerprint, KnownFiles},
         source::{PoolUse, loadable_files, snapshot_paths},
     },
-    last_run::{FileChange, FileStamp, RunEnd},
+    last_run::{FileChange, FileStamp, PoolOrigin, RunEnd},
     os::{entropy::entropy, start_error::StartError},
     replication::{
         replica::resume_file::{PoolSession, ResumeFile},
@@ -273,8 +273,8 @@ pub(super) fn recover_last_run(
             );
         }
     }
-    if found.has_empty_pools() {
-        // Recovery has touched them, and this start may still fail.
+    // Recovery has touched them, and this start may still fail. A new record would hide a copy.
+    if found.has_empty_pools() && found.last_run.pools != PoolOrigin::Copied {
         record_empty_pools(config.data_dir(), found_folder::stamps(pools)?);
     }
     Ok(())

@@ -32,12 +32,6 @@ pub(crate) enum ImportError {
          the other away."
     )]
     AmbiguousSnapshot { placed: PathBuf, own: PathBuf },
-    /// A server without pools has written a snapshot, which is gone from its `snapshot-dir`.
-    #[error(
-        "'{path}' is missing, and has the data of the last start: check 'snapshot-dir' and its \
-         mount. To start without that data, remove '{record}'."
-    )]
-    MissingOwnSnapshot { path: PathBuf, record: PathBuf },
     #[error("'{path}' cannot be read: {error}")]
     Unreadable { path: PathBuf, error: io::Error },
     #[error("'{path}' cannot be read: '{line}'")]

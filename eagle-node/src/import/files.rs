@@ -211,6 +211,11 @@ impl ImportPlan {
         self.is_retry
     }
 
+    /// The file of the earlier attempt, if that is gone and was not a replica's sync.
+    pub(crate) fn missing_file(&self) -> Option<&Path> {
+        (self.path().is_none() && !self.is_sync).then(|| self.source.path())
+    }
+
     /// A warning for each file that a start with this plan, or without one, does not load.
     pub(crate) fn warnings(plan: Option<&Self>, config: &Config, pools: PoolUse) -> Vec<String> {
         let loaded = plan.filter(|plan| plan.path().is_some()).map(|plan| &plan.source);

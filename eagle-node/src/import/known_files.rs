@@ -21,7 +21,7 @@ use eagle_shard::rdb::snapshot::{RdbError, RdbErrorKind, RdbItem, RdbParser};
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
-use crate::{config::Config, file_ops};
+use crate::{config::Config, file_ops, last_run::FileStamp};
 
 /// The bytes at the end of a file that identify it. A snapshot has its checksums there.
 const TAIL_BYTES: u64 = 4096;
@@ -62,7 +62,7 @@ impl FileFingerprint {
 /// The fingerprints of the files that a node has loaded or written.
 #[derive(Debug)]
 pub(crate) struct KnownFiles {
-    pub(super) path: PathBuf,
+    path: PathBuf,
     /// `None` if the record cannot be read.
     text: Option<String>,
 }
@@ -107,10 +107,10 @@ impl KnownFiles {
         FileFingerprint::of_data(file).is_some_and(|found| self.entries().all(|it| it.0 != found))
     }
 
-    /// Whether the node has loaded or written data that none of these files has.
-    pub(super) fn has_other_than(&self, files: &[PathBuf]) -> bool {
-        let found = Vec::from_iter(files.iter().filter_map(|file| FileFingerprint::of_data(file)));
-        self.entries().any(|(own, time)| time != SEEN && !found.contains(&own))
+    /// Whether a file has been in its place since before this record was written.
+    pub(super) fn follows(&self, file: &Path) -> bool {
+        let [file, record] = [file, &self.path].map(|path| FileStamp::read(path).ok().flatten());
+        file.zip(record).is_some_and(|(file, record)| file.is_older_than(record))
     }
 
     /// Whether none of these files has unknown data.

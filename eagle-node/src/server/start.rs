@@ -282,6 +282,7 @@ pub(super) fn open_pools(
         None => contents::preview(config)?,
     };
     plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    pool_set.iter().try_for_each(|pool_set| pool_set.recover_stages(config))?;
     // This precedes new pools, which would count as those of 0.1.0 after a crash.
     let features = open_features(config, &plan);
     let data_set = contents::open_data_set(config, &plan)?;

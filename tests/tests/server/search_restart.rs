@@ -316,6 +316,8 @@ fn a_wrong_file_only_makes_the_start_slower() {
     let read =
         |node: &Node, extension| fs::read(node.file().with_extension(extension)).expect("a file");
     let (outdated, old_pool) = (read(&node, "search"), read(&node, "pool"));
+    let record = node.process.dir().join("eagle.pools");
+    let old_record = fs::read(&record).expect("a record");
     node.start();
     node.write(KEYS);
     node.stop("TERM");
@@ -326,6 +328,7 @@ fn a_wrong_file_only_makes_the_start_slower() {
         fs::write(node.file(), bytes).expect("a file");
         if what == "newer" {
             fs::write(node.file().with_extension("pool"), &old_pool).expect("a pool");
+            fs::write(&record, &old_record).expect("a record");
             fs::remove_file(node.file().with_extension("checkpoint")).expect("a checkpoint");
         }
         let (code, report) =

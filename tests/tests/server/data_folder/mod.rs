@@ -168,18 +168,18 @@ fn servers_without_pools_can_share_a_folder() {
 }
 
 #[test]
-fn a_server_without_pools_stops_if_its_snapshot_dir_is_unmounted() {
-    // The start works again once the folder is back, or without its data if the record is removed.
-    let (folder, options) = (new_folder(), ["--pool", "none", "--snapshot-dir", "mounted"]);
-    let server = start(&folder, &options);
-    assert_eq!([call(&server, "SET key friday"), call(&server, "SAVE")], ["OK"; 2]);
-    drop(server);
-    for (script, keys) in [("mv away/* mounted", "1"), ("rm *.known-*", "0")] {
-        shell(folder.path(), "mkdir -p away; mv mounted/* away", folder.path());
-        assert!(try_start(&folder, &options).is_none());
-        shell(folder.path(), script, folder.path());
-        assert_eq!(call(&start(&folder, &options), "DBSIZE"), keys);
-    }
+fn a_start_that_refuses_older_pools_keeps_the_newest_writes() {
+    // Those are in the stages, which belong to the pools that come back.
+    let [folder, older, away] = [new_folder(), new_folder(), new_folder()];
+    stop(start(&folder, &[]));
+    copy_files(folder.path(), "*.pool", older.path());
+    stop(start(&folder, &[]));
+    assert_eq!(call(&start(&folder, &["--sync", "no"]), "MSET a 1 b 2 c 3"), "OK");
+    shell(folder.path(), r#"mv *.pool "$0""#, away.path());
+    copy_files(older.path(), "*.pool", folder.path());
+    assert!(try_start(&folder, &[]).is_none());
+    shell(away.path(), r#"mv *.pool "$0""#, folder.path());
+    assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "3");
 }
 
 #[test]
