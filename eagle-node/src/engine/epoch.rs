@@ -50,6 +50,8 @@ pub(crate) struct EpochState {
     start_us: u64,
     /// The interval since the node's start in which the set version was last raised.
     set_version_interval: u64,
+    /// The first epoch of this run, if damage may hide batches of the pool that is being loaded.
+    pub(super) first_after_damage: Option<u64>,
 }
 
 impl ShardEngine {
@@ -159,6 +161,9 @@ impl ShardEngine {
         } else if self.sync_mode != SyncMode::No
             || self.shard.waits_for_transactions()
             || self.shard.batches_in_epoch() >= Some(EPOCH_BATCHES_MAX)
+            // Whatever has wanted the sync, such as the compaction of an idle log, needs this too.
+            || self.shard.batches_in_epoch() > Some(0)
+                && self.gate.synced_to() >= self.shard.log_position()
         {
             self.shared.epochs.request();
         }

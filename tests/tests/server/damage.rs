@@ -63,6 +63,30 @@ fn damaged_server() -> ServerProcess {
     server
 }
 
+#[test]
+fn a_crash_after_accepted_damage_takes_no_write_of_other_shards() {
+    // Those follow writes in an extent whose header is damaged, and which that start has erased.
+    let options = ["--pool", "file", "--shards", "2", "--sync", "no"];
+    let mut server = ServerProcess::eagledb(&options);
+    let mut conn = RawClient::connect(server.address());
+    (0..50).for_each(|key| _ = conn.call(&["SET", &format!("key:{key}."), "value"]));
+    conn.call(&["WAITAOF", "1", "0", "0"]);
+    server.signal("KILL");
+    server.wait(PATIENCE);
+    let path = server.dir().join("shard-01.pool");
+    let bytes = fs::read(&path).expect("a pool");
+    let is_here = |key: &u32| memchr::memmem::find(&bytes, format!("key:{key}.").as_bytes());
+    let others = (0..50).filter(|key| is_here(key).is_none()).count();
+    let mut pages = (0..bytes.len()).step_by(4096).rev();
+    let at = pages.find(|at| bytes[*at..].starts_with(b"EAGLE")).expect("a header") + 20;
+    let file = fs::File::options().write(true).open(&path).expect("a pool");
+    file.write_all_at(&[bytes[at] ^ 4], at as u64).expect("it is written");
+    for _ in 0..2 {
+        let server = restart(&server, &[&options[..], &["--accept-damage", "yes"]].concat());
+        assert_eq!(call(server.address(), "DBSIZE"), others.to_string());
+    }
+}
+
 /// Checks the snapshot and the replica of a [`damaged_server`].
 fn check_incomplete_copies(server: &ServerProcess, replica: &ServerProcess) {
     let load = |path: &Path| {

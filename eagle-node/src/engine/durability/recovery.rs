@@ -13,7 +13,7 @@
 
 use std::sync::atomic::Ordering;
 
-use eagle_pmem::RecoveryVerdict;
+use eagle_pmem::{RecoveryVerdict, TransactionMark, TransactionStep};
 use eagle_shard::{ReplayError, call::DbId, shard::Shard};
 
 use crate::{
@@ -100,6 +100,13 @@ impl ShardEngine {
         }
         if is_fully_read(&self.shard) {
             self.recovery = RecoveryPhase::Committing;
+            if let Some(epoch) = self.epoch.first_after_damage.take()
+                && !self.shard.recovery_report().damage.is_empty()
+            {
+                // The next commit erases the damage. A later recovery would then miss the batches
+                // that it has hidden, and drop all that follows them on the other shards.
+                self.shard.set_all_shards_durable_epoch(epoch);
+            }
             while !self.gate.commits_need_file_io() && self.shard.load_progress().is_some() {
                 // Without file I/O, each commit is durable at once.
                 let position = self.shard.commit().position;
@@ -154,6 +161,9 @@ impl ShardEngine {
             return false;
         };
         self.shared.epochs.raise_epoch(decision.epoch_max + 1);
+        let is_damage = |mark: &TransactionMark| mark.step == TransactionStep::Damage;
+        let has_damage = self.shard.transaction_markers().iter().any(is_damage);
+        self.epoch.first_after_damage = has_damage.then_some(decision.epoch_max + 1);
         let verdict = &decision.verdicts[self.id.index()];
         self.shard.apply_verdict(verdict);
         eagle_pmem::reached!("transactions_resolved");

@@ -36,6 +36,8 @@ fn each_transaction_is_one_request_and_none_waits_for_another() {
     sim.run_until(1000, |_| false);
     assert_eq!(received(&sim, at), "");
     assert_eq!(sim.cores.iter().map(|core| core.stats().peer_requests_served).sum::<u64>(), 3);
+    // A reply that promises a sync would wait for the earlier write of the first shard too.
+    sim.request(other, &["CLIENT", "DURABILITY", "everysec"]);
     assert_eq!(sim.request(other, &["MGET", &a, &c]), RespValue::Array(vec![bulk("1"), bulk("2")]));
     sim.syncs_stalled[1] = false;
     let replies = ":1\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:2\r\n:1\r\n";

@@ -4,7 +4,7 @@
 use std::thread;
 
 use eagle_resp::RespValue;
-use eagle_tests::{cluster::text, raw_client::RawClient, seeds};
+use eagle_tests::{cluster::text, raw_client::RawClient, seeds, wait::wait_until};
 use fastrand::Rng;
 
 use super::{TieredServer, assert_no_stalls, call, call_all, write_all};
@@ -103,6 +103,12 @@ fn transfers_between_cold_accounts_are_atomic() {
         write_all(&mut server.conn, (0..shards * 80).map(|key| format!("SET other:{key} {note}")));
         server.call("WAITAOF 1 0 0");
         server.expect_ok("DEBUG COLD ALL");
+        // Records leave memory only once their epoch has ended.
+        wait_until("an account is on the disk", || {
+            server.call("HSTRLEN account:0 note");
+            server.info("eagle_disk_reads") > 0
+        });
+        let reads_before = server.info("eagle_disk_reads");
         let start_client = |client| {
             let conn = RawClient::connect(server.process.address());
             thread::spawn(move || run_client(conn, seed * CLIENTS + client))
@@ -112,7 +118,7 @@ fn transfers_between_cold_accounts_are_atomic() {
         for changes in clients.into_iter().map(|client| client.join().expect("it succeeds")) {
             expected.iter_mut().zip(changes).for_each(|(balance, change)| *balance += change);
         }
-        assert!(server.info("eagle_disk_reads") > 0);
+        assert!(server.info("eagle_disk_reads") > reads_before);
         server.restart("KILL");
         let reads = (0..ACCOUNTS).map(|account| format!("HGET account:{account} balance"));
         let balances: Vec<i64> = call_all(&mut server.conn, reads).iter().map(number).collect();
