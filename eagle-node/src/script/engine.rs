@@ -144,6 +144,8 @@ struct TaskRunner {
     /// The loaded libraries, with their function tables. These are stored in the registry, because
     /// there may be more than Lua can hand to Rust as references.
     loaded: AHashMap<String, (Weak<FunctionLibrary>, RegistryKey)>,
+    /// The bytes in use after the last full collection.
+    live_bytes: usize,
 }
 
 /// A Lua interpreter. Any thread may own it, but only its creator may run scripts in it or drop it,
@@ -216,8 +218,8 @@ impl ScriptEngine {
         stack.push_text(b"KEYS");
         stack.push_text(b"ARGV");
         drop(natives);
-        let loaded = AHashMap::new();
-        let runner = TaskRunner { lua: lua.clone(), thread, set_calls, load_library, loaded };
+        let (lua, loaded) = (lua.clone(), AHashMap::new());
+        let runner = TaskRunner { lua, thread, set_calls, load_library, loaded, live_bytes: 0 };
         let fiber_stack = DefaultStack::new(STACK_BYTES).map_err(Error::external)?;
         let fiber = Coroutine::with_stack(fiber_stack, move |yielder, first| {
             fiber_main(runner, yielder, first);
@@ -591,7 +593,7 @@ impl TaskRunner {
                 done
             }
             LuaTask::Function(library, name) => {
-                self.functions_of(state, &library).and_then(|functions| {
+                let done = self.functions_of(state, &library).and_then(|functions| {
                     stack.push_element(ffi::LUA_REGISTRYINDEX, functions);
                     // A library could register other functions each time that it is loaded.
                     for field in [name.as_bytes(), b"callback"] {
@@ -603,7 +605,11 @@ impl TaskRunner {
                     }
                     stack.insert(-3);
                     self.call(stack, 2)
-                })
+                });
+                if library.shared_engine.is_some() {
+                    self.collect_garbage(state);
+                }
+                done
             }
             LuaTask::Library(source) => self.load(state, &source).and_then(|functions| {
                 let stored = self.lua.set_named_registry_value(TRANSFER, functions);
@@ -612,6 +618,16 @@ impl TaskRunner {
         };
         state.free_large_buffers();
         done.err().unwrap_or(ScriptStep::Done)
+    }
+
+    /// Frees much new garbage in an interpreter that cannot be replaced. Lua's own next collection
+    /// may lie beyond the memory limit.
+    fn collect_garbage(&mut self, state: &EngineState) {
+        let used = state.heap.used_bytes();
+        self.live_bytes = self.live_bytes.min(used);
+        if used - self.live_bytes > LARGE_ENGINE_BYTES && self.lua.gc_collect().is_ok() {
+            self.live_bytes = state.heap.used_bytes();
+        }
     }
 
     /// Calls the function below its arguments, within the memory limit.

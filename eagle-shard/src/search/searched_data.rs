@@ -23,10 +23,11 @@ impl SearchedData {
     pub const NONE: Self = Self(0);
     /// All parts.
     pub const ALL: Self = Self(u16::MAX);
+    /// Stands for all other keys, which no search reads. It is the first part, so that a search
+    /// which stops all writes has them wait for itself, and no other search wakes them.
+    pub const OTHER_KEYS: Self = Self(1);
     /// What a query by labels reads.
-    pub const SERIES: Self = Self(1);
-    /// Stands for all other keys, which no search reads.
-    pub const OTHER_KEYS: Self = Self(2);
+    pub const SERIES: Self = Self(2);
 
     /// The documents of the index with this ID.
     #[must_use]

@@ -321,6 +321,28 @@ fn a_variable_of_a_library_has_one_value() {
 }
 
 #[test]
+fn a_library_with_variables_frees_garbage_and_does_not_delay_others_while_busy() {
+    // Its only interpreter is never replaced, and calls that only read wait for it.
+    const LIBRARY: &str = "#!lua name=one\nlocal calls = 0 \
+        redis.register_function('fill', function(keys, args) calls = calls + 1 \
+          local all = {} for i = 1, tonumber(args[1]) do all[i] = ('v'):rep(1e6) .. i end \
+          return collectgarbage('count') end) \
+        redis.register_function{function_name = 'loop', flags = {'no-writes'}, \
+          callback = function() while true do end end}";
+    let node = ServerProcess::eagledb(&["--shards", "4"]);
+    let [mut conn, mut looping] = [(); 2].map(|()| RawClient::connect(node.address()));
+    conn.call(&["FUNCTION", "LOAD", LIBRARY]);
+    let kilobytes = ["100", "0"].map(|count| conn.call(&["FCALL", "fill", "0", count]));
+    assert!(matches!(kilobytes, [RespValue::Integer(90_000..), RespValue::Integer(..9_000)]));
+
+    conn.call(&["CONFIG", "SET", "busy-reply-threshold", "10"]);
+    looping.write(b"FCALL_RO loop 0\r\n").expect("it reads");
+    let is_busy = |reply| matches!(reply, RespValue::Error(line) if line.starts_with(b"BUSY "));
+    wait_until("the function is busy", || is_busy(conn.call(&["DEL", "key"])));
+    assert!(is_busy(conn.call(&["FCALL_RO", "loop", "0"])));
+}
+
+#[test]
 fn a_crash_keeps_a_library_only_with_the_writes_of_its_transaction() {
     // It comes within the transaction, or after it. A directory in place of the libraries' file
     // leaves them pending after the commit, as a crash at that moment does.

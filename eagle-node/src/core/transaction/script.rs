@@ -408,20 +408,15 @@ impl Core {
         }
     }
 
-    /// An interpreter for a job. If another call has the only one, stops the session.
-    #[inline]
-    fn engine_or_wait(
-        &mut self,
-        session: &mut Session,
-        job: &ScriptJob,
-        now: TurnTime,
-    ) -> Option<ScriptEngine> {
-        let engine = self.ongoing.scripts.acquire_engine_for(job);
-        if engine.is_none() {
-            assert!(session.keys_are_locked(), "only calls that share their locks meet here");
-            self.ongoing.retry_session_soon(session, now);
+    /// Stops a call until another one returns their only interpreter, unless a script is busy.
+    #[cold]
+    fn await_engine(&mut self, session: &mut Session, now: TurnTime) -> DispatchFlow {
+        assert!(session.keys_are_locked(), "only calls that share their locks meet here");
+        if self.has_busy_scripts() {
+            return session.reply_error(self.busy_script_message());
         }
-        engine
+        self.ongoing.retry_session_soon(session, now);
+        DispatchFlow::Wait
     }
 
     /// Starts a script.
@@ -433,14 +428,13 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         let ResolvedScript { job, declared_flags, key_count, writes } = script;
-        let Some(mut engine) = self.engine_or_wait(session, &job, now) else {
-            return DispatchFlow::Wait;
+        let Some(mut engine) = self.ongoing.scripts.acquire_engine_for(&job) else {
+            return self.await_engine(session, now);
         };
         if self.metrics.monitor.has_monitors() {
             self.metrics.monitor.feed_script(session, args, now);
         }
-        let script_args = args.from(3);
-        let engine_bytes_before = engine.memory();
+        let (script_args, engine_bytes_before) = (args.from(3), engine.memory());
         if let Err(error) = engine.begin(&job, script_args, key_count) {
             self.ongoing.scripts.release_engine_of(&job, engine);
             return session.reply_error(format!("ERR {error}"));
