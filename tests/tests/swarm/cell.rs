@@ -202,15 +202,17 @@ impl KeyCell {
 
     /// Removes the fields of hashes that have expired. Until then, `HLEN` may count such a field.
     pub(crate) fn expiry(&self) -> Vec<CellOperation> {
-        let reads = self
-            .all_keys()
-            .into_iter()
-            .map(|key| CellCommand::parse(&format!("HMGET {key} m0 m1 m2 m3 m4 m5 t n")));
-        let reads =
-            CellOperation { is_read: false, ..self.operation(RequestForm::Exec, reads.collect()) };
+        // Redis removes them in a read, and EagleDB in a write, here one that changes nothing else.
+        const FIELDS: &str = "m0 m1 m2 m3 m4 m5 t n";
+        let lines = self.all_keys().into_iter().flat_map(|key| {
+            [format!("HMGET {key} {FIELDS}"), format!("HPEXPIREAT {key} 1 GT FIELDS 8 {FIELDS}")]
+        });
+        let commands = lines.map(|line| CellCommand::parse(&line)).collect();
+        let removal =
+            CellOperation { is_read: false, ..self.operation(RequestForm::Exec, commands) };
         let dbs = [self.first_db(), Some(1)].into_iter().take(1 + usize::from(self.has_databases));
         dbs.filter(|_| self.has("hashes") || self.has("indexes"))
-            .map(|db| CellOperation { db, ..reads.clone() })
+            .map(|db| CellOperation { db, ..removal.clone() })
             .collect()
     }
 
