@@ -609,12 +609,6 @@ impl Shard {
         self.log.commit_without_write(use_stage)
     }
 
-    /// The rest of [`Shard::commit`], which several calls of [`Shard::commit_without_write`] share.
-    pub fn after_commits(&mut self) {
-        self.store_size_hint();
-        self.log.release_memory();
-    }
-
     /// The log's position, including uncommitted changes.
     #[inline]
     pub fn log_position(&self) -> LogPosition {

@@ -146,16 +146,24 @@ impl ShardEngine {
         if no_reply.is_some() {
             call.reply.discard(reply_start);
         }
-        let durable_position = match self.gate.may_hold_replies() {
-            true => self.reply_durable_position(context, transaction.is_some()),
-            false => {
-                if self.is_durable && context.meta.spec.writes() {
-                    self.gate.mark_all_dirty();
-                }
-                None
-            }
-        };
+        let durable_position = self.gate_reply(context, transaction.is_some());
         no_reply.map_or(Ok(ExecOutcome { durable_position, block_ms }), Err)
+    }
+
+    /// The position that the reply to the command that has just run must wait for.
+    #[inline(always)]
+    fn gate_reply(
+        &mut self,
+        context: &RequestContext<'_>,
+        in_transaction: bool,
+    ) -> Option<DurablePosition> {
+        if self.gate.may_hold_replies() {
+            return self.reply_durable_position(context, in_transaction);
+        }
+        if self.is_durable && context.meta.spec.writes() {
+            self.gate.mark_all_dirty();
+        }
+        None
     }
 
     /// Collects the changes of the command whose reply begins at `start`.

@@ -85,6 +85,12 @@ impl Shard {
         self.log.has_unwritten_commits()
     }
 
+    /// The rest of [`Shard::commit`], which several calls of [`Shard::commit_without_write`] share.
+    pub fn after_commits(&mut self) {
+        self.store_size_hint();
+        self.log.release_memory();
+    }
+
     /// Starts writing everything that [`Shard::commit_without_write`] has committed. Returns its
     /// end position and the pool ranges.
     pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {

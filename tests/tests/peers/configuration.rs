@@ -25,7 +25,8 @@ const OTHER_DEFAULTS: [(&str, &str); 5] = [
 ];
 
 /// Directives that reject an invalid value differently from Redis 7.0, and why.
-const OTHER_ERRORS: [(&str, &str); 7] = [
+const OTHER_ERRORS: [(&str, &str); 8] = [
+    ("bind-source-addr", "any address is refused, because it would have no effect"),
     ("cluster-link-sendbuf-limit", "2^64 and more are too much, not the number that is left over"),
     ("loglevel", "Redis 7.2 knows `nothing`"),
     ("maxmemory", "2^64 and more are too much, not the number that is left over"),

@@ -18,6 +18,10 @@ use eagle_tests::{
 
 const SMALL: [&str; 4] = ["--shards", "1", "--pool", "none"];
 
+/// Directives that accept only their defaults, because other values would have no effect.
+const UNSUPPORTED: [&str; 5] =
+    ["bind-source-addr", "cluster-databases", "locale-collate", "rdma-port", "socket-mark-id"];
+
 fn peers() -> impl Iterator<Item = PathBuf> {
     [oracles::redis8(), oracles::valkey9()].into_iter()
 }
@@ -52,7 +56,7 @@ fn read_line(line: &str) -> Result<(), String> {
 #[ignore = "needs Redis"]
 fn the_shipped_file_of_redis_starts_with_its_modules() {
     // It is included as by redis-full.conf. Each example in its comments is accepted too, unless it
-    // asks for a protection that is refused.
+    // asks for a protection or an effect that is refused.
     let binary = oracles::redis8();
     let shipped = binary.parent().expect("a folder").join("../etc/redis.conf");
     let dir = tempfile::tempdir().expect("a directory");
@@ -68,7 +72,7 @@ fn the_shipped_file_of_redis_starts_with_its_modules() {
     let mut examples = 0;
     for line in text.lines().filter_map(|line| line.strip_prefix("# ")) {
         let [name, value] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
-        let is_refused = name.starts_with("tls-");
+        let is_refused = name.starts_with("tls-") || UNSUPPORTED.contains(&name);
         if name.contains('-')
             && !is_refused
             && call(&redis, &format!("CONFIG GET {name}")).len() == 2
@@ -117,7 +121,8 @@ fn every_keyword_and_bound_of_a_peer_is_accepted() {
             let mut set =
                 |value: &str| flatten(&conn.call(&["CONFIG", "SET", name, value])).concat();
             let is_text = matches!(row.format, eagle_node::config::format::ValueFormat::Text);
-            if is_text || name.starts_with("tls-") || name.ends_with("bind") {
+            let is_refused = name.starts_with("tls-") || UNSUPPORTED.contains(&name.as_str());
+            if is_text || is_refused || name.ends_with("bind") {
                 continue;
             }
             let error = set("-9999999999999");

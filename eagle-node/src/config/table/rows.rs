@@ -233,7 +233,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "move connections to the threads that suit their requests")
         .long("A connection that mostly uses one shard moves to the thread of that shard. With \
                fewer than 4 CPUs or shards, connections that use several shards gather on one \
-               thread, and so do up to four that pipeline writes on any host. With 'no', each \
+               thread. On any host, so do up to four that pipeline writes. With 'no', each \
                connection stays on its thread."),
     fixed("scheduler-cpus", ValueFormat::Integer(0, 1024), "0",
         ConfigField::U16(field!(scheduler_cpus)), "CPUs to schedule for, 0 for the usable ones")

@@ -47,7 +47,7 @@ use crate::{
         execute::{ExecOutcome, NoReply},
         request::{PeerRequest, PipelineRole, RequestContext, RequestId, RequestKind},
     },
-    origin::{ConnId, CoreId, TurnTime},
+    origin::{ClientId, ConnId, CoreId, TurnTime},
     table,
 };
 
@@ -321,11 +321,7 @@ impl Core {
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             // Another shard has failed in a common transaction, so this one stops writing too.
             RequestKind::Abort => self.on_commit_failed(),
-            RequestKind::EndWakeup => {
-                if self.ongoing.blocked_clients.end_wakeup(client) {
-                    self.serve_unlocked_ready_keys(now);
-                }
-            }
+            RequestKind::EndWakeup => self.serve_end_of_wakeup(client, now),
             RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
             // `false`: it may be evicted, like any script from `EVAL`.
             RequestKind::CacheScript => {
@@ -360,6 +356,13 @@ impl Core {
             }
             RequestKind::RunLocked => self.serve_now(from, request, &context),
             RequestKind::RunStreamPart => stream_parts::serve(self, from, request, &context),
+        }
+    }
+
+    /// Serves the clients that have waited behind a woken one.
+    fn serve_end_of_wakeup(&mut self, client: ClientId, now: TurnTime) {
+        if self.ongoing.blocked_clients.end_wakeup(client) {
+            self.serve_unlocked_ready_keys(now);
         }
     }
 

@@ -23,7 +23,7 @@ const MARK: &str = "<!-- The rest of this page is written by deploy/generate.sh.
 const METRIC_GROUPS: [(&str, &str); 10] = [
     ("Server", "build feature state shards tls command"),
     ("Keys and memory", "keys expir evicted memory index tables"),
-    ("Threads", "core lent direct pipeline locked moved shipped"),
+    ("Threads", "core lent direct pipeline search moved shipped"),
     ("Persistence", "extent log compacted pool commit sync disk_free disk_size"),
     ("Startup and damage", "load recovery scrub damaged"),
     ("Tiering", "cold cache disk"),
