@@ -187,7 +187,9 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     let has_peer =
         || config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
     let retry = plan.iter().flatten().find(|plan| plan.is_retry());
+    // Only the operator removes a file from the folder. Any other may be on an unmounted volume.
     if let Some(path) = retry.and_then(ImportPlan::missing_file)
+        && path.parent() != Some(dir)
         && !config.accept_damage
         && !has_peer()
     {

@@ -83,7 +83,7 @@ fn a_crash_after_accepted_damage_takes_no_write_of_other_shards() {
     file.write_all_at(&[bytes[at] ^ 4], at as u64).expect("it is written");
     for _ in 0..2 {
         let server = restart(&server, &[&options[..], &["--accept-damage", "yes"]].concat());
-        assert_eq!(call(server.address(), "DBSIZE"), others.to_string());
+        assert_eq!(call(server.address(), "DBSIZE"), format!("Integer({others})"));
     }
 }
 

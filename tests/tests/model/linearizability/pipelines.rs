@@ -354,8 +354,8 @@ fn settle(recorder: &mut HistoryRecorder) {
 #[test]
 fn a_pipeline_shares_its_syncs_and_its_round_trip_to_replicas() {
     // All commands run while the first sync or acknowledgement is outstanding, and none is
-    // answered. Each shard then needs one more sync, and one for the end of the epoch. On held cores,
-    // no request is sent.
+    // answered. Each shard then needs one more sync, and one for the end of the epoch. On held
+    // cores, no request is sent.
     use ExecutionPath::{Holds, Lending, Messages, Shipping};
     for (seed, path) in first_seeds(1, 0..6)
         .flat_map(|seed| [Messages, Lending, Holds, Shipping].map(|path| (seed, path)))

@@ -385,12 +385,7 @@ fn an_interrupted_import_of_a_placed_snapshot_takes_no_other_file() {
         stop(server);
         fs::write(folder.path().join("old"), snapshot("backup")).expect("a file");
         run_in(&folder, &format!("{script}; printf ./dump.rdb >eagle.importing"));
-        let mut options = vec!["--appendonly", "no"];
-        if keys == "0" {
-            assert!(try_start(&folder, &options).is_none());
-            options.extend(["--accept-damage", "yes"]);
-        }
-        assert_eq!(call(&start(&folder, &options), "DBSIZE"), keys);
+        assert_eq!(call(&start(&folder, &["--appendonly", "no"]), "DBSIZE"), keys);
     }
 }
 

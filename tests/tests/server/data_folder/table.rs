@@ -68,6 +68,7 @@ const ROWS: &str = "\
 | dump-summary.dfs | --load-snapshot dump-summary.dfs | refuses to start | |
 | other.rdb, dump.rdb | --load-snapshot other.rdb | other.rdb | dump.rdb |
 | dump.rdb | --replicaof HOST PORT | nothing | dump.rdb |
+| an unfinished import from elsewhere | | refuses to start | |
 | other.rdb, its unfinished import | | other.rdb | |
 | other.rdb, dump.rdb, its unfinished restore | --load-snapshot other.rdb | dump.rdb | other.rdb |
 | damaged other.rdb, its unfinished import, dump.rdb | --load-snapshot dump.rdb | dump.rdb | |";
@@ -122,6 +123,10 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
         // Not even root can read a link to itself.
         "unreadable appendonlydir" => {
             symlink("appendonlydir", dir.join("appendonlydir")).expect("a link");
+        }
+        "an unfinished import from elsewhere" => {
+            copy_files(newer.path(), "*.pool", dir);
+            write("eagle.importing", b"unmounted/other.rdb");
         }
         "its unfinished import" | "its unfinished restore" => {
             copy_files(newer.path(), "*.pool", dir);
