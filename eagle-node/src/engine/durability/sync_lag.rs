@@ -44,8 +44,7 @@ impl ShardEngine {
     pub(crate) fn limit_sync_lag(&mut self, now: TurnTime) {
         let (watermarks, end) = (self.gate.watermarks(), self.shard.log_position());
         let was_excessive = self.storage.lag.is_excessive;
-        // The next start drops the writes that follow those which a failed shard has lost.
-        if self.sync_mode == SyncMode::No && !self.shared.sync_positions.has_any_failed()
+        if self.sync_mode == SyncMode::No
             || !self.gate.commits_need_file_io()
             || self.is_recovering()
             || self.draining && !was_excessive

@@ -106,7 +106,8 @@ fn report_syncs(engine: &mut ShardEngine) {
 fn advance(engine: &mut ShardEngine) {
     loop {
         let has_direct_replies = engine.rounds.wanted > engine.gate.watermarks().sync_round;
-        let is_awaited = has_direct_replies || engine.awaits_stable_transactions();
+        let is_awaited =
+            has_direct_replies || engine.awaits_stable_transactions() || follows_failure(engine);
         let (gate, rounds) = (&mut engine.gate, &mut engine.rounds);
         let positions = &engine.shared.sync_positions;
         if !gate.is_in_sync_round() {
@@ -128,9 +129,19 @@ fn advance(engine: &mut ShardEngine) {
     }
 }
 
+/// Whether its next batch would depend on one that a failed shard may have lost. The next start
+/// would then drop it, so it must not be acknowledged.
+#[inline]
+fn follows_failure(engine: &ShardEngine) -> bool {
+    let positions = &engine.shared.sync_positions;
+    positions.has_any_failed()
+        && engine.shard.batches_in_epoch().is_some()
+        && positions.unsynced().any(|(id, _)| positions.has_failed(id))
+}
+
 /// Asks the awaited shards to sync, once in a round.
 fn ask_shards(engine: &mut ShardEngine, has_direct_replies: bool) {
-    let is_overdue = engine.is_sync_lag_excessive();
+    let is_overdue = engine.is_sync_lag_excessive() || follows_failure(engine);
     let (rounds, positions) = (&mut engine.rounds, &engine.shared.sync_positions);
     // A shard publishes its last sync before its failure.
     let is_lost =
