@@ -174,35 +174,45 @@ fn missing_pools_error(
     ))
 }
 
+/// Whether another member was in sync. Its data then replaces whatever this node loads.
+fn has_peer(config: &Config) -> bool {
+    config.cluster.has_control_plane()
+        && has_in_sync_peer(&config.data_dir().join(&config.cluster.file))
+}
+
+/// Refuses to abandon an unfinished import whose file may be on an unmounted volume. Only the
+/// operator removes a file from the data folder.
+fn check_retry(
+    config: &Config,
+    plan: Option<ImportPlan>,
+) -> Result<Option<ImportPlan>, StartError> {
+    let is_meant = config.accept_damage
+        || !config.import.snapshot.is_empty()
+        || !config.replica.primary.is_empty();
+    match plan.as_ref().and_then(ImportPlan::abandoned_file) {
+        Some(path) if !(is_meant || path.starts_with(config.data_dir()) || has_peer(config)) => {
+            Err(StartError::Pools(format!(
+                "'{}' was being imported and is gone: put it back, name another file with \
+                 'load-snapshot', or start without it by 'accept-damage yes'.",
+                path.display()
+            )))
+        }
+        _ => Ok(plan),
+    }
+}
+
 /// Chooses what to import, unless it is unclear which data the operator means.
 fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPlan>, StartError> {
     let (last_run, dir) = (found.last_run, config.data_dir());
     let failed = |error: ImportError| StartError::Import(error.to_string());
     let import = |path: &Path| ImportPlan::for_placed_file(path.into()).map(Some).map_err(failed);
     let plan = ImportPlan::find(config, found.first_pool.is_some(), config.pool != PoolMode::None);
-    if !config.replica.primary.is_empty() {
-        return plan.map_err(failed);
-    }
-    // Its data then replaces whatever this node loads.
-    let has_peer =
-        || config.cluster.has_control_plane() && has_in_sync_peer(&dir.join(&config.cluster.file));
-    let retry = plan.iter().flatten().find(|plan| plan.is_retry());
-    // Only the operator removes a file from the folder. Any other may be on an unmounted volume.
-    if let Some(path) = retry.and_then(ImportPlan::missing_file)
-        && path.parent() != Some(dir)
-        && !config.accept_damage
-        && !has_peer()
-    {
-        return Err(StartError::Pools(format!(
-            "'{}' was being imported and is gone: put it back, name another file with \
-             'load-snapshot', or start empty with 'accept-damage yes'.",
-            path.display()
-        )));
-    }
-    if retry.is_some() || last_run.pools == PoolOrigin::New {
-        return plan.map_err(failed);
+    let is_retry = matches!(&plan, Ok(Some(plan)) if plan.is_retry());
+    if is_retry || last_run.pools == PoolOrigin::New || !config.replica.primary.is_empty() {
+        return plan.map_err(failed).and_then(|plan| check_retry(config, plan));
     }
     let placed = placed_files(config, found);
+    let has_peer = || has_peer(config);
     if last_run.pools == PoolOrigin::Missing {
         // Any file may be older than the pools. So they are only replaced by the snapshot that the
         // last run has named, unless the operator has offered another, or by a newer source.

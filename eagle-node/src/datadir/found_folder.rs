@@ -33,6 +33,8 @@ pub(crate) struct FoundFolder {
     pub(super) pools: Vec<FileStamp>,
     /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
     pub(super) resharded: Option<(u64, u64)>,
+    /// The record of the pools, without the facts, and its file.
+    pub(super) recorded: RunRecord,
     record: Option<FileStamp>,
     known: KnownFiles,
 }
@@ -53,6 +55,7 @@ impl FoundFolder {
             first_pool: pools.first().map(open).transpose()?,
             pools: stamps(pools)?,
             resharded: None,
+            recorded: RunRecord { pools: record.as_ref().and_then(|it| it.pools), facts: None },
             record: on_file(&dir.join(run_record::FILE_NAME), FileStamp::read)?,
             known: KnownFiles::read(config),
         };

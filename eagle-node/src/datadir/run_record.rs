@@ -21,6 +21,7 @@ use super::{
     contents::StartupPlan,
     found_folder::{self, FoundFolder},
     pools::{LOCK_FILE, Pool, PoolSet, boot_id, on_file, pool_error},
+    snapshot::preserve,
 };
 use crate::{
     config::Config,
@@ -114,6 +115,11 @@ impl RunRecord {
         self.pools.is_some_and(|(seed, _)| seed != 0 && seed != pool.hash_seed)
     }
 
+    /// Whether a pool is an older copy of a recorded one.
+    fn is_newer_than(&self, pool: &Superblock) -> bool {
+        self.contradicts(pool) && !self.names_other_set(pool)
+    }
+
     /// Whether a pool is of another set, or older. A power loss may undo its last step.
     pub(super) fn contradicts(&self, pool: &Superblock) -> bool {
         self.pools
@@ -166,6 +172,14 @@ impl PoolSet {
     /// Writes the record of this run, which uses the pools of this superblock.
     pub(crate) fn record_pools(&self, pool: &Superblock) {
         RunRecord::of(pool, Some(self.facts.clone())).write(&self.dir().join(FILE_NAME));
+    }
+
+    /// Records that all pools have synced this version, which no copy from before this run has.
+    pub(crate) fn record_set_version(&self, synced: u64) {
+        if let Ok(pool) = PoolFile::open_read_only(&self.names[0].path) {
+            // A record permits one step less.
+            self.record_pools(&Superblock { set_version: synced + 1, ..*pool.superblock() });
+        }
     }
 
     /// Records a clean stop, when the pools cannot change any more.
@@ -263,6 +277,12 @@ pub(super) fn recover_last_run(
 ) -> Result<(), StartError> {
     for (_, path) in pools {
         on_file(path, checkpoint_file::remove_if_left_over)?;
+        let stage = eagle_pmem::stage::stage_path(path);
+        let pool = PoolFile::open_read_only(path).map_err(|error| pool_error(path, &error))?;
+        if found.recorded.is_newer_than(pool.superblock()) && on_file(&stage, file_ops::is_file)? {
+            // Its extents would overwrite those that the older pool still uses.
+            on_file(&stage, |stage| preserve(stage).and_then(|()| file_ops::unlink(stage)))?;
+        }
         let bytes = eagle_pmem::stage::recover(path, config.accept_damage)
             .map_err(|error| pool_error(path, &error))?;
         if bytes > 0 {

@@ -211,9 +211,9 @@ impl ImportPlan {
         self.is_retry
     }
 
-    /// The file of the earlier attempt, if that is gone and was not a replica's sync.
-    pub(crate) fn missing_file(&self) -> Option<&Path> {
-        (self.path().is_none() && !self.is_sync).then(|| self.source.path())
+    /// The file of the earlier attempt, if this one does not load it.
+    pub(crate) fn abandoned_file(&self) -> Option<&Path> {
+        self.interrupted.as_deref().filter(|earlier| Some(*earlier) != self.path())
     }
 
     /// A warning for each file that a start with this plan, or without one, does not load.
@@ -227,7 +227,7 @@ impl ImportPlan {
                 "'{}' was being imported and is gone. The server starts without data",
                 path.display()
             ));
-        } else if let Some(earlier) = plan.interrupted.as_ref().filter(|it| *it != path) {
+        } else if let Some(earlier) = plan.abandoned_file() {
             let (earlier, path) = (earlier.display(), path.display());
             warnings.push(format!("The import of '{earlier}' is abandoned for '{path}'"));
         }

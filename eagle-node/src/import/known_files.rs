@@ -21,7 +21,7 @@ use eagle_shard::rdb::snapshot::{RdbError, RdbErrorKind, RdbItem, RdbParser};
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
-use crate::{config::Config, file_ops, last_run::FileStamp};
+use crate::{config::Config, file_ops};
 
 /// The bytes at the end of a file that identify it. A snapshot has its checksums there.
 const TAIL_BYTES: u64 = 4096;
@@ -105,12 +105,6 @@ impl KnownFiles {
     /// Whether a file has data that the node has not even seen.
     pub(crate) fn is_new(&self, file: &Path) -> bool {
         FileFingerprint::of_data(file).is_some_and(|found| self.entries().all(|it| it.0 != found))
-    }
-
-    /// Whether a file has been in its place since before this record was written.
-    pub(super) fn follows(&self, file: &Path) -> bool {
-        let [file, record] = [file, &self.path].map(|path| FileStamp::read(path).ok().flatten());
-        file.zip(record).is_some_and(|(file, record)| file.is_older_than(record))
     }
 
     /// Whether none of these files has unknown data.

@@ -98,15 +98,9 @@ impl ImportSource {
             let is_placed = known.is_new(&redis_path)
                 && FileFingerprint::of_data(&redis_path) != FileFingerprint::of_data(&own_path);
             // Without pools, a server does not record the files that it has only seen.
-            let was_seen = |file| config.pool == PoolMode::None && known.follows(file);
-            let new_aof = skipped.as_ref().filter(|aof| {
-                !known.is_empty() && aof.files().iter().any(|it| known.is_new(it) && !was_seen(it))
-            });
-            // All files of a manifest must be moved.
-            let aof_path = new_aof.map(|aof| match aof.path().parent() {
-                Some(folder) if folder != config.working_dir() => folder.to_owned(),
-                _ => aof.path().to_owned(),
-            });
+            let is_recorded = config.pool != PoolMode::None && !known.is_empty();
+            let is_new = |aof: &Self| is_recorded && aof.files().iter().any(|it| known.is_new(it));
+            let aof_path = skipped.filter(is_new).map(|aof| aof.path().to_owned());
             return match is_placed.then_some(redis_path).or(aof_path) {
                 Some(placed) => Err(ImportError::AmbiguousSnapshot { placed, own: own_path }),
                 None => Ok(own),

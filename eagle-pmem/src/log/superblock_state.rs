@@ -96,6 +96,11 @@ impl Log {
         }
     }
 
+    /// The set version of the newest superblock, which may not be durable.
+    pub fn set_version(&self) -> u64 {
+        self.superblock_state.as_ref().map_or(0, |state| state.superblock.set_version)
+    }
+
     /// The set version that is known to be durable. 0 until this process has synced a superblock.
     pub fn synced_set_version(&self) -> u64 {
         self.superblock_state.as_ref().map_or(0, |state| state.set_version)

@@ -100,6 +100,7 @@ impl ShardEngine {
         }
         if is_fully_read(&self.shard) {
             self.recovery = RecoveryPhase::Committing;
+            self.shard.raise_set_version(self.epoch.first_set_version);
             if let Some(epoch) = self.epoch.first_after_damage.take()
                 && !self.shard.recovery_report().damage.is_empty()
             {
@@ -131,6 +132,7 @@ impl ShardEngine {
             let keys = (0..self.config.databases).map(|db| self.shard.len(DbId(db)) as u64).sum();
             self.log_recovery_summary(keys);
             self.publish_integrity();
+            self.shared.epochs.mark_set_version(self.id, self.shard.synced_set_version());
             self.shared.loading.finish_core(self.id, keys, unix_ms);
         }
     }
@@ -156,11 +158,13 @@ impl ShardEngine {
         let found = || FoundTransactions {
             stable_epoch: shard.stable_epoch(),
             marks: shard.transaction_markers(),
+            set_version: shard.set_version(),
         };
         let Some(decision) = self.shared.loading.submit_transactions(self.id, found) else {
             return false;
         };
         self.shared.epochs.raise_epoch(decision.epoch_max + 1);
+        self.epoch.first_set_version = decision.set_version_min + 1;
         let is_damage = |mark: &TransactionMark| mark.step == TransactionStep::Damage;
         let has_damage = self.shard.transaction_markers().iter().any(is_damage);
         self.epoch.first_after_damage = has_damage.then_some(decision.epoch_max + 1);

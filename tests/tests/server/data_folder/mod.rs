@@ -168,18 +168,27 @@ fn servers_without_pools_can_share_a_folder() {
 }
 
 #[test]
-fn a_start_that_refuses_older_pools_keeps_the_newest_writes() {
-    // Those are in the stages, which belong to the pools that come back.
+fn older_pools_are_refused_after_a_crash_and_take_no_newer_stage() {
+    // The newest writes are in the stages, which belong to the pools that come back.
     let [folder, older, away] = [new_folder(), new_folder(), new_folder()];
-    stop(start(&folder, &[]));
+    let server = start(&folder, &[]);
+    assert_eq!(call(&server, "SET old 1"), "OK");
+    stop(server);
     copy_files(folder.path(), "*.pool", older.path());
-    stop(start(&folder, &[]));
-    assert_eq!(call(&start(&folder, &["--sync", "no"]), "MSET a 1 b 2 c 3"), "OK");
-    shell(folder.path(), r#"mv *.pool "$0""#, away.path());
-    copy_files(older.path(), "*.pool", folder.path());
-    assert!(try_start(&folder, &[]).is_none());
-    shell(away.path(), r#"mv *.pool "$0""#, folder.path());
-    assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "3");
+    for (options, keys) in [(&[][..], "4"), (&["--accept-damage", "yes"], "1")] {
+        let server = start(&folder, &["--sync", "no"]);
+        assert!(server.wait_for_log("Ready to accept"));
+        assert_eq!(call(&server, "MSET a 1 b 2 c 3"), "OK");
+        drop(server);
+        shell(folder.path(), r#"mv *.pool "$0""#, away.path());
+        copy_files(older.path(), "*.pool", folder.path());
+        assert!(try_start(&folder, &[]).is_none());
+        if options.is_empty() {
+            shell(away.path(), r#"mv *.pool "$0""#, folder.path());
+        }
+        assert_eq!(call(&start(&folder, options), "DBSIZE"), keys);
+    }
+    assert_eq!(files_in(folder.path(), "-unloaded-").len(), 2);
 }
 
 #[test]

@@ -59,7 +59,6 @@ const ROWS: &str = "\
 | appendonlydir, dump.rdb | --snapshot-dir . | refuses to start | |
 | appendonlydir, dump.rdb | --appendonly yes | appendonlydir | dump.rdb |
 | appendonlydir, snapshots/dump.rdb | --appendonly yes | snapshots/dump.rdb | appendonlydir |
-| appendonlydir, their snapshot | --pool none | refuses to start | |
 | appendonlydir, no manifest in it | | refuses to start | |
 | unreadable appendonlydir | | refuses to start | |
 | dump.rdb, damaged snapshots/dump.rdb | | refuses to start | |
@@ -69,6 +68,7 @@ const ROWS: &str = "\
 | other.rdb, dump.rdb | --load-snapshot other.rdb | other.rdb | dump.rdb |
 | dump.rdb | --replicaof HOST PORT | nothing | dump.rdb |
 | an unfinished import from elsewhere | | refuses to start | |
+| snapshots/dump.rdb, an unfinished import from elsewhere | | refuses to start | |
 | other.rdb, its unfinished import | | other.rdb | |
 | other.rdb, dump.rdb, its unfinished restore | --load-snapshot other.rdb | dump.rdb | other.rdb |
 | damaged other.rdb, its unfinished import, dump.rdb | --load-snapshot dump.rdb | dump.rdb | |";
@@ -126,7 +126,7 @@ fn add(item: &str, dir: &Path, modified: SystemTime, [older, newer]: &[Arc<TempD
         }
         "an unfinished import from elsewhere" => {
             copy_files(newer.path(), "*.pool", dir);
-            write("eagle.importing", b"unmounted/other.rdb");
+            write("eagle.importing", b"/unmounted/other.rdb");
         }
         "its unfinished import" | "its unfinished restore" => {
             copy_files(newer.path(), "*.pool", dir);
