@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc::Sender};
 
 use super::{job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings, upgrade};
 use crate::{
-    client::{LoopbackListeners, tls_proxy},
+    client::{LoopbackListeners, connection::ServerConnection, tls_proxy},
     cluster::{
         ClusterChangeError,
         driver::ClusterHandle,
@@ -28,6 +28,9 @@ use crate::{
     shared::SharedState,
     topology::TopologyEntry,
 };
+
+/// How long a change of definitions waits for a disk that stalls.
+const SYNC_TIMEOUT_MS: &[u8] = b"5000";
 
 /// The services that jobs use, mostly to talk to other servers.
 #[derive(Clone, Debug)]
@@ -164,12 +167,25 @@ fn run_blocking_job(
             let cluster = context.cluster.as_ref().filter(|_| {
                 shared.config().1.cluster.is_enabled && !shared.imports_index_definitions()
             });
-            let Some(cluster) = cluster else { return perform_file_job(task, shared) };
+            let Some(cluster) = cluster else { return define(task, shared, context) };
             return Ok(index_definitions::change_in_cluster(shared, cluster, argv.as_args())?);
         }
+        JobTask::ChangeLibraries(_, None) => return define(task, shared, context),
         _ => return perform_file_job(task, shared),
     }
     Ok(0)
+}
+
+/// Changes libraries or index definitions, while all keys are locked. Their files are synced, so
+/// the earlier writes are synced first: a power failure must not keep only the later change.
+fn define(task: &JobTask, shared: &SharedState, context: &JobContext) -> Result<i64, JobError> {
+    if shared.libraries_file.is_some() && !shared.loading.is_loading() {
+        // A failed disk reports itself, and fails the change if it has that file too.
+        let _ = context.loopback.connect(0).and_then(|stream| {
+            ServerConnection::loopback(stream).call(&[b"WAITAOF", b"1", b"0", SYNC_TIMEOUT_MS])
+        });
+    }
+    perform_file_job(task, shared)
 }
 
 /// Runs an offloaded command on the thread pool, and notifies the core.

@@ -130,8 +130,6 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("scripts message-order", "so they do on one shard, if the script yields"),
     ("opaque-scripts message-order", "the same"),
     ("functions message-order", "the same"),
-    ("functions unsynced-power-loss", "libraries are saved apart from the data"),
-    ("indexes unsynced-power-loss", "so are the definitions of indexes"),
     ("shards compaction-rules", "a linked series gets TRYAGAIN, on a replica even for good"),
     ("redis subscribers", "some commands publish other events than in Redis"),
     ("redis idempotent-adds", "a stream keeps expired producers"),
