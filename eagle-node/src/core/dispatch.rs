@@ -138,16 +138,17 @@ impl Core {
         let has_more = loop {
             let remaining = quota.saturating_sub(session.turn.commands);
             if remaining == 0 || self.is_quota_exhausted(session) {
-                break consumed < bytes.len();
+                break hold::batch::commit(self, session, now) && consumed < bytes.len();
             }
             let (decoded, is_last) = match batch.end() {
                 Some(end) => (DecodeResult { consumed: end - consumed, ..<_>::default() }, false),
                 None => self.decode_batch(session, &mut batch, (bytes, consumed), remaining, now),
             };
             bytes_needed = decoded.bytes_needed;
+            let has_next = !is_last && consumed + decoded.consumed < bytes.len();
             let (next, flow) = match session.value_streamed_to_log {
                 Some(_) => self.run_streamed_request(session, &batch, bytes, now),
-                None => self.run_batch(session, &batch, bytes, 0, now),
+                None => self.run_batch(session, &batch, bytes, (0, has_next), now),
             };
             let executed = next - std::mem::replace(&mut batch.next, next);
             let is_complete = next == batch.args.len();
@@ -203,13 +204,14 @@ impl Core {
     }
 
     /// Executes a batch. `streamed_bytes` bytes of its longest argument were streamed to the log.
-    /// Returns the index of the first request that has not started.
+    /// If it `has_next`, that may continue its transactions on held cores. Returns the index of the
+    /// first request that has not started.
     fn run_batch(
         &mut self,
         session: &mut Session,
         batch: &RequestBatch,
         bytes: &[u8],
-        streamed_bytes: usize,
+        (streamed_bytes, has_next): (usize, bool),
         now: TurnTime,
     ) -> (usize, DispatchFlow) {
         let (requests, decoded_batch, mut from) = (&batch.args, &batch.resolved[..], batch.next);
@@ -260,7 +262,10 @@ impl Core {
             let sample = batch.with_range(from..result.0, 0);
             self.end_sample(session, &sample, SampleEnd::BatchDone, now);
         }
-        if !hold::batch::commit(self, session, now) || self.ongoing.sharded_batch.is_some() {
+        let stays_open = has_next && result.1 == DispatchFlow::Next;
+        if !(stays_open || hold::batch::commit(self, session, now))
+            || self.ongoing.sharded_batch.is_some()
+        {
             self.send_sharded_batch(session, now);
             result.1 = DispatchFlow::Stop;
         }
@@ -294,7 +299,7 @@ impl Core {
             self.prefetch_batch(session.db, resolved, requests, bytes);
         }
         if order::applies(self, session) {
-            let is_mixed = order::assign_roles(session, resolved);
+            let is_mixed = order::assign_roles(session, resolved, self.cores);
             if is_mixed {
                 self.hold.load.count_pipeline(&mut session.placement.pipeline_report);
             }

@@ -131,6 +131,8 @@ define_sizes! {
     /// Maximum commands per connection and turn. So a turn takes about 100 us, and other requests
     /// wait no longer than that.
     QUOTA_COMMANDS = 256, from 2;
+    /// From this many pipelined writes for each core on, they share a commit on held cores.
+    BATCHED_WRITES_PER_CORE = 4, from 0;
     /// Maximum request bytes per connection and turn, except for a single larger request.
     QUOTA_REQUEST_BYTES = 64 << 10, from 256;
     /// Maximum reply bytes per connection and turn, except for a single larger reply. So turns stay

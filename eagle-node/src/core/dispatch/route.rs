@@ -135,14 +135,13 @@ impl Core {
             return session.reply_error(line);
         }
         let log_start = self.engine.shard.log_position();
-        let may_be_direct = spec.route.is_multi_key()
-            || linked_plan.is_some()
-            || hold::batch::takes_plain_command(self, spec);
-        let direct = || {
+        let direct = if spec.route.is_multi_key() || linked_plan.is_some() {
             self.hold.reset_ready();
             coordinator::direct::run(self, session, context, has_single_owner)
+        } else {
+            hold::batch::run_plain_command(self, session, context, owner)
         };
-        let flow = may_be_direct.then(direct).flatten().unwrap_or_else(|| match linked_plan {
+        let flow = direct.unwrap_or_else(|| match linked_plan {
             Some(plan) => self.start_multi_step(session, *context, plan),
             None if spec.route == CommandRoute::Keys(MultiKeyPlan::Single) => {
                 self.run_on_one_shard(session, context, owner)

@@ -262,12 +262,12 @@ impl Core {
     ) -> (usize, DispatchFlow) {
         let value = session.value_streamed_to_log.take_if(|_| !requests.args.is_empty());
         let Some(value) = value else {
-            return self.run_batch(session, requests, bytes, 0, now);
+            return self.run_batch(session, requests, bytes, (0, false), now);
         };
         let StreamedValue { string, head, is_collapsed } = *value;
         let streamed_bytes = string.bytes_written();
         self.engine.shard.set_incoming_string(string);
-        let result = self.run_batch(session, requests, bytes, streamed_bytes, now);
+        let result = self.run_batch(session, requests, bytes, (streamed_bytes, false), now);
         match self.engine.shard.take_incoming_string() {
             // The command was not started.
             Some(string) if result.0 == 0 => {

@@ -10,14 +10,16 @@
 //! *members* of a *batch* share these steps: their records form one transaction, which is larger
 //! than the client has asked for, and so as atomic as needed.
 //!
-//! A core only joins if no key is locked there, and it has ample memory and space. Short
-//! commands on single keys join an open batch too. Any other command commits it first. Replies are
+//! A core only joins if no key is locked there, and it has ample memory and space. Short commands
+//! on single keys join an open batch too, and a deep pipeline of such writes opens one, because
+//! each would otherwise need a commit of its own. Any other command commits it first. Replies are
 //! sent at the end of the turn, after the commit. If that has to wait for the disk, or a member
 //! cannot finish at once, the transaction that takes locks inherits the keys of the batch and
 //! withholds its replies ([`hand_over`]).
 //!
 //! `home` is the client's core.
 
+use eagle_pmem::test_hooks::sizes;
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     dash::HashedKey,
@@ -27,21 +29,26 @@ use eagle_shard::{
 
 use super::{
     core_at,
-    direct::{self, CoreReadiness, DirectTransaction},
+    direct::{self, CallKeys, CoreReadiness, DirectTransaction},
+    pipeline,
 };
 use crate::{
     core::{
         Core,
         call::NodeHandler,
         connection::{Session, state::HoldWaits},
-        dispatch::paths::may_hold,
-        order,
+        dispatch::{
+            context::DispatchFlow,
+            paths::{ExecutionPath, may_hold, waits_for_syncs},
+        },
+        order, tiering,
         transaction::{
             key_analysis::KeyScope,
             multi,
             plan::{TransactionKind, TransactionNeeds, TransactionPlan},
         },
     },
+    engine::request::{PipelineRole, RequestContext},
     origin::{ConnId, CoreId, TurnTime},
     shared::holds::CoreSet,
     table::CommandRow,
@@ -68,6 +75,16 @@ pub(super) struct TransactionBatch {
     earlier_reply_bytes: usize,
 }
 
+/// What a member needs.
+#[derive(Clone, Copy)]
+struct MemberNeeds<'a> {
+    cores: CoreSet,
+    scope: KeyScope,
+    keys: &'a [(CoreId, HashedKey)],
+    /// The bytes that it announces. `None` if it only reads.
+    write_bytes: Option<usize>,
+}
+
 /// What a transaction that takes its locks inherits from a batch.
 pub(crate) struct BatchRemainder {
     pub(crate) keys: OwnedArgs,
@@ -80,15 +97,80 @@ pub(crate) fn is_open(home: &Core) -> bool {
     !home.hold.batch.cores.is_empty()
 }
 
-/// Whether a command on a single key may join an open batch, instead of ending it.
+/// Whether a command on a single key may be a member, instead of ending the batch.
 #[inline]
-pub(crate) fn takes_plain_command(home: &Core, spec: &CommandSpec) -> bool {
+fn is_plain_member(spec: &CommandSpec) -> bool {
     // A member cannot be offloaded.
-    is_open(home)
-        && !home.hold.in_transaction()
-        && spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
+    spec.route == CommandRoute::Keys(MultiKeyPlan::Single)
         && direct::is_short(spec)
         && !matches!(spec.work, WorkBound::Offload(_) | WorkBound::OffloadOnRequest)
+}
+
+/// Whether a write on one key opens a batch. That only saves commits to stages, and replies that
+/// wait for syncs or replicas share those waits anyway.
+fn opens_batch(home: &Core, session: &Session, context: &RequestContext<'_>) -> bool {
+    context.meta.spec.writes()
+        && context.meta.role == PipelineRole::Mixed
+        && pipeline::applies(home, PipelineRole::Mixed)
+        && home.engine.shard.stage().is_some()
+        && !home.engine.replication.is_on()
+        && !tiering::is_active(home)
+        && !waits_for_syncs(home, session)
+        && ExecutionPath::Hold.is_possible(home, session)
+}
+
+/// Runs a command on a single key as a member. `None` if it runs outside of a batch.
+#[inline]
+pub(crate) fn run_plain_command(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    owner: CoreId,
+) -> Option<DispatchFlow> {
+    let may_join = match is_open(home) {
+        true => !home.hold.in_transaction(),
+        false => session.order.has_many_writes && opens_batch(home, session, context),
+    };
+    (may_join && is_plain_member(context.meta.spec))
+        .then(|| run_plain_member(home, session, context, owner))?
+}
+
+fn run_plain_member(
+    home: &mut Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+    owner: CoreId,
+) -> Option<DispatchFlow> {
+    let RequestContext { meta, args, now, .. } = context;
+    let keys = meta.first_key.map(|key| (owner, key));
+    let bytes = WriteSize::for_command(meta.spec, *args).bytes;
+    let needs = MemberNeeds {
+        cores: CoreSet::from_iter([owner]),
+        scope: KeyScope::Declared,
+        keys: keys.as_slice(),
+        write_bytes: meta.spec.writes().then_some(bytes),
+    };
+    // It could not wait for a further record of its value.
+    let is_in_memory = |home: &mut Core| !core_at(home, owner).engine.shard.has_cold_data();
+    home.hold.reset_ready();
+    if keys.is_none()
+        || bytes > sizes::DIRECT_BYTES_MAX.get()
+        || !try_join(home, session, needs, *now, is_in_memory)
+    {
+        return (!commit(home, session, *now)).then_some(DispatchFlow::Wait);
+    }
+    let mut is_truncated = false;
+    session.replies.write_referring(|out, references| {
+        let called =
+            direct::call(home, owner, context, CallKeys::default(), (out, Some(references)));
+        called.map_err(|_| is_truncated = true).unwrap_or_default()
+    });
+    if is_truncated {
+        home.handle_truncated_reply(session, false);
+    }
+    let names = meta.spec.key_indices(*args).map(|at| &args[at]);
+    let is_finished = end_member(home, session, names, *now);
+    Some(if is_finished { DispatchFlow::Next } else { DispatchFlow::Stop })
 }
 
 /// Commits the batch unless a command may join it, or only queues. Returns as [`commit`] does.
@@ -103,7 +185,7 @@ pub(super) fn before_command(
         Some(NodeHandler::Script { .. } | NodeHandler::Transaction) => true,
         // `MULTI` and `DISCARD`.
         Some(_) => row.spec.group == CommandGroup::Transactions && row.spec.keys.is_empty(),
-        None => row.spec.route.is_multi_key() || takes_plain_command(home, row.spec),
+        None => row.spec.route.is_multi_key() || is_plain_member(row.spec),
     };
     home.hold.in_transaction() || keeps_batch(home) || commit(home, session, now)
 }
@@ -125,13 +207,25 @@ pub(super) fn join(
     plan: &TransactionPlan,
     now: TurnTime,
 ) -> bool {
-    let (conn, cores, scope, writes) = (session.conn, plan.cores(), plan.scope(), plan.writes());
+    let (cores, scope, writes, db) = (plan.cores(), plan.scope(), plan.writes(), session.db);
+    let write_bytes = writes.then(|| plan.write_bytes());
+    let needs = MemberNeeds { cores, scope, keys: plan.keys(), write_bytes };
     // A script or an `EXEC` that only reads has no commit to share.
-    if plan.needs(TransactionNeeds::OWN_COMMIT)
-        || !writes && plan.kind() != TransactionKind::Command
-    {
-        return false;
-    }
+    !plan.needs(TransactionNeeds::OWN_COMMIT)
+        && (writes || plan.kind() == TransactionKind::Command)
+        && try_join(home, session, needs, now, |home| !direct::has_cold_keys(home, db, plan))
+}
+
+/// The same for any member. `is_in_memory` is asked once its cores are held.
+#[inline(always)]
+fn try_join(
+    home: &mut Core,
+    session: &mut Session,
+    MemberNeeds { cores, scope, keys, write_bytes }: MemberNeeds<'_>,
+    now: TurnTime,
+    is_in_memory: impl FnOnce(&mut Core) -> bool,
+) -> bool {
+    let (conn, writes, bytes) = (session.conn, write_bytes.is_some(), write_bytes.unwrap_or(0));
     let (others, new_cores) = (cores.without(home.id), cores.difference(home.hold.batch.cores));
     let is_first = !is_open(home);
     if session.replies.has_pending() || is_first && (others.is_empty() || !has_memory(home)) {
@@ -141,15 +235,11 @@ pub(super) fn join(
         || may_hold(home, cores, scope)
             && home.hold.try_acquire(others, now)
             && new_cores.iter().all(|id| can_join(home, id, conn, now));
-    let bytes = plan.write_bytes();
     let has_space = |id: CoreId| {
         let core = core_at(home, id);
         core.engine.shard.has_ample_space(bytes) && has_memory(core)
     };
-    if !has_cores
-        || writes && !cores.iter().all(has_space)
-        || direct::has_cold_keys(home, session.db, plan)
-    {
+    if !has_cores || writes && !cores.iter().all(has_space) || !is_in_memory(home) {
         return false;
     }
     let mut transaction = DirectTransaction::new(home, session, (scope, writes), cores);
@@ -165,7 +255,7 @@ pub(super) fn join(
 
         batch.has_all_keys |= scope == KeyScope::All;
         batch.written_bytes += bytes;
-        batch.keys.extend_from_slice(plan.keys());
+        batch.keys.extend_from_slice(keys);
         transaction.called = batch.open;
     }
     let batch = &mut home.hold.batch;

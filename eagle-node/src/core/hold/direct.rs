@@ -131,7 +131,7 @@ pub(crate) fn begin(
             return HoldOutcome::Waits;
         }
         let obstacle = ExecutionPath::Hold.obstacle(home, session);
-        if obstacle.is_some() || plan.is_plain_command() {
+        if obstacle.is_some() {
             path = TransactionPath::Locks(obstacle);
         }
     }

@@ -15,7 +15,7 @@
 pub(crate) mod reads;
 pub(crate) mod state;
 
-use eagle_pmem::LogPosition;
+use eagle_pmem::{LogPosition, test_hooks::sizes};
 
 use crate::{
     config::PipelineOrder,
@@ -43,17 +43,23 @@ pub(crate) fn applies(core: &Core, session: &Session) -> bool {
 }
 
 /// Gives the requests of a batch their roles. Returns whether it is mixed.
-pub(crate) fn assign_roles(session: &mut Session, batch: &mut [DecodedRequest]) -> bool {
+pub(crate) fn assign_roles(
+    session: &mut Session,
+    batch: &mut [DecodedRequest],
+    cores: u16,
+) -> bool {
     session.order.is_pipelining |= batch.len() > 1;
     if !session.order.is_pipelining {
         return false;
     }
-    let (mut first_owner, mut has_other_owner, mut has_writes) = (None, false, false);
+    let (mut first_owner, mut has_other_owner, mut writes) = (None, false, 0);
     for request in batch.iter().filter(|request| request.key.is_some()) {
         has_other_owner |= *first_owner.get_or_insert(request.owner) != request.owner;
-        has_writes |= request.spec().is_some_and(|spec| !reads::is_read(spec));
+        writes += usize::from(request.spec().is_some_and(|spec| !reads::is_read(spec)));
     }
-    let is_mixed = has_other_owner && has_writes;
+    let is_mixed = has_other_owner && writes > 0;
+    session.order.has_many_writes =
+        is_mixed && writes >= sizes::BATCHED_WRITES_PER_CORE.get() * usize::from(cores);
     let role = if is_mixed { PipelineRole::Mixed } else { PipelineRole::Uniform };
     batch.iter_mut().filter(|it| it.key.is_some()).for_each(|request| request.role = role);
     is_mixed

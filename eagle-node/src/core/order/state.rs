@@ -25,6 +25,8 @@ pub(crate) struct OrderState {
     pub(crate) local_writes_end: LogPosition,
     /// It has sent a command without waiting for a reply. Other clients need no checks or notices.
     pub(crate) is_pipelining: bool,
+    /// Its last decoded requests have enough writes to be worth a batch on held cores.
+    pub(crate) has_many_writes: bool,
     /// Its next command has waited for the keyspace events and messages from before it.
     pub(crate) has_awaited_publications: bool,
 }

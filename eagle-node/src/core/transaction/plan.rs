@@ -234,12 +234,6 @@ impl TransactionPlan {
         self.spec.is_some_and(CommandSpec::writes)
     }
 
-    /// Whether it is a command on a single key, which is only a transaction as part of a batch.
-    pub(crate) fn is_plain_command(&self) -> bool {
-        self.kind == TransactionKind::Command
-            && self.spec.is_some_and(|spec| !spec.route.is_multi_key())
-    }
-
     /// Its declared keys with their cores.
     pub(crate) fn keys(&self) -> &[(CoreId, HashedKey)] {
         &self.keys

@@ -13,7 +13,10 @@ fn random_request(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
         "redis.call('APPEND', KEYS[1], 'a') {pause} return redis.call('APPEND', KEYS[1], 'b')"
     );
     let any_key = script.replacen("KEYS[1]", "ARGV[1]", 1).replace("KEYS[1]", "ARGV[2]");
-    let requests: &[&[&str]] = match rng.u8(..19) {
+    let writes: [&[&str]; 4] =
+        [&["APPEND", &a, &value], &["SET", &b, "1"], &["LPOP", &from], &["INCR", &c]];
+    let requests: &[&[&str]] = match rng.u8(..21) {
+        19.. => &writes.repeat(10),
         0..3 => &[&["MSET", &a, &value, &b, &value, &c, &value]],
         3 | 4 => &[&["MGET", &a, &b, &from, &c]],
         5 => &[&["DEL", &a, &b]],
@@ -107,6 +110,19 @@ fn consecutive_commands_write_their_markers_once() {
         sim.cores[1].shard().log_position().raw() - before.raw()
     };
     assert!(2 * log_bytes(true) < log_bytes(false));
+}
+
+#[test]
+fn only_a_deep_pipeline_of_writes_shares_its_commits() {
+    // Its writes are members of a batch, and so count as direct transactions.
+    for (rounds, is_shared) in [(3, false), (40, true)] {
+        let mut sim = holding(SimNode::with_stages(params(1), Config::default()));
+        let (at, [a, b, c]) = (sim.connect(0), keys_by_core(&sim, "k"));
+        let round = format!("SET {b} 1\r\nSET {c} 1\r\nSET {a} 1\r\n");
+        sim.deliver_to_idle_node(at, round.repeat(rounds).as_bytes());
+        assert!(sim.run_until(500, |sim| received(sim, at) == "+OK\r\n".repeat(3 * rounds)));
+        assert_eq!(direct_count(&sim), if is_shared { 3 * rounds as u64 } else { 0 });
+    }
 }
 
 #[test]
