@@ -459,8 +459,10 @@ impl SnapshotWriter {
         let aof = &self.shared.snapshots.aof;
         let is_rescue =
             self.shared.integrity.has_unlinked_pool() && self.shared.snapshots.is_writing_final();
+        let is_doubtful = self.shared.has_successor()
+            || self.shared.integrity.has_partial_transaction.load(Ordering::Acquire);
         let install = || match is_rescue {
-            true => install::install_rescue(&temp, config, aof, self.shared.has_successor()),
+            true => install::install_rescue(&temp, config, aof, is_doubtful),
             false => install::install(&temp, config, aof),
         };
         let done = written.and_then(|done| install().map(|()| done));

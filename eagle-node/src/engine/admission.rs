@@ -20,6 +20,8 @@
 //!   pending fsync, a transaction that a crash could still roll back, a snapshot and evictable keys
 //!   on other shards make it wait instead (`engine::write_stall`).
 
+use std::sync::atomic::Ordering;
+
 use eagle_shard::{
     error::OUT_OF_MEMORY,
     memory::{
@@ -56,6 +58,9 @@ impl ShardEngine {
         {
             self.transactions.has_refused_write |= self.gate.has_failed()
                 && (spec.writes() || context.meta.is_needed_by_transaction());
+            if self.gate.has_failed() && context.meta.is_needed_by_transaction() {
+                self.shared.integrity.has_partial_transaction.store(true, Ordering::Release);
+            }
             return Admission::Refused(reason);
         }
         // The role may have changed while it waited, or was on its way here. No replica would get

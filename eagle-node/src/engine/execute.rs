@@ -9,7 +9,7 @@ use eagle_pmem::LogPosition;
 use eagle_resp::{Reply, ReplyReferences};
 use eagle_shard::{
     call::Call,
-    command::list::lmove::blocks_for_one_item,
+    command::{START_SNAPSHOT, list::lmove::blocks_for_one_item},
     keyspace::change::EventClass,
     search::SearchedData,
     shard::{ExecOptions, Shard},
@@ -296,7 +296,10 @@ impl ShardEngine {
         }
         let now = self.shard.log_position();
         if self.has_read_other_keys(context) {
-            self.gate.any_dirty_position(level, now)
+            // The last copy of deleted pools is saved also if they cannot commit any more.
+            let is_last_copy = context.meta.spec.name == START_SNAPSHOT.name
+                && self.shared.integrity.has_unlinked_pool();
+            self.gate.any_dirty_position(level, now).filter(|_| !is_last_copy)
         } else {
             context
                 .key_hashes(self.hash_seed)

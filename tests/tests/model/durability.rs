@@ -442,7 +442,7 @@ fn writers_wait_once_a_write_is_unsynced_for_five_seconds() {
 }
 
 #[test]
-fn writes_after_a_transaction_with_a_failed_shard_end_within_five_seconds() {
+fn no_write_is_acknowledged_behind_a_failed_shard() {
     // They can never become durable, so they are refused instead of waiting.
     let mut sim = sim_node(1, 2, SyncMode::EverySec, 2);
     let at = sim.connect(0);
@@ -450,8 +450,8 @@ fn writes_after_a_transaction_with_a_failed_shard_end_within_five_seconds() {
     assert_eq!(sim.request(at, &["MSET", "a", "1", "b", "1"]), ok());
     (0..1_500).for_each(|_| sim.step());
     assert!(sim.fail_io(1, StorageOpKind::Sync, 5));
-    assert_eq!(sim.request(at, &["SET", "b", "2"]), ok());
-    assert!(sim.run_until(3_500, |sim| sim.cores[0].engine.has_storage_failed()));
+    assert!(matches!(sim.request(at, &["SET", "b", "2"]), RespValue::Error(_)));
+    assert!(sim.cores[0].engine.has_storage_failed());
 }
 
 #[test]

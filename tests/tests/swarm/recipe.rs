@@ -135,7 +135,6 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("redis idempotent-adds", "a stream keeps expired producers"),
     ("cluster idempotent-adds", "a migration forgets producers"),
     ("replicated-cluster idempotent-adds", "the same"),
-    ("shards deleted-pools", "after a failed sync too, the last snapshot can fail for good"),
     ("forced-failover", "a read that is waiting can see a write that the failover drops"),
     ("handover primary-port", "a client that reads late loses replies"),
     ("trust-in-ready", "a new node is ready before it votes"),

@@ -75,19 +75,20 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
 }
 
 /// Installs the last snapshot of unlinked pools. It gets a name that no start loads if the operator
-/// is restoring another file or other pools, or if another node may continue.
+/// is restoring another file or other pools, or if it `is_doubtful`: another node may continue, or
+/// it may have a part of a transaction.
 pub(super) fn install_rescue(
     temp: &Path,
     config: &Config,
     aof: &AofRewriteState,
-    has_successor: bool,
+    is_doubtful: bool,
 ) -> io::Result<()> {
     let [newest, alias] = snapshot_paths(config);
     // A start might prefer an outdated AOF to the placed file.
     let is_placed = run_record::replaced_snapshot(&alias).is_some() && redis_aof(config).is_none();
     let has_pools =
         pools::find(config).is_ok_and(|found| found.len() == usize::from(config.shards));
-    if !is_placed && !has_pools && !has_successor {
+    if !is_placed && !has_pools && !is_doubtful {
         install(temp, config, aof)?;
         return run_record::record_rescue(config, &newest);
     }

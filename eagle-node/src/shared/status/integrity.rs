@@ -22,6 +22,8 @@ pub(crate) struct NodeIntegrity {
     /// A pool's path no longer names the open file. Writes to it succeed, so this is not a failure
     /// that a retry could clear.
     pub(crate) is_pool_unlinked: AtomicBool,
+    /// A failed pool has refused a part of a transaction, whose other parts may be in memory.
+    pub(crate) has_partial_transaction: AtomicBool,
     /// The last `SHUTDOWN` had `FORCE`.
     pub(crate) is_stop_forced: AtomicBool,
     /// The stop may lose the data of such a pool: it has `NOSAVE`, or it has `FORCE` and has begun

@@ -206,7 +206,7 @@ fn transactions_on_the_same_keys_share_their_syncs() {
 #[test]
 fn a_failed_sync_ends_the_waits_of_other_cores() {
     // The client's core has written a part that the next start may roll back, so it stops writing.
-    // A later write to the third shard would be rolled back with it, and gets no reply either.
+    // A later write to the third shard would be rolled back with it, and is refused too.
     let mut sim = holding(SimNode::with_stages(params(1), always()));
     let ([a, b, c], [_, _, other]) = (keys_by_core(&sim, "k"), keys_by_core(&sim, "other"));
     let [writer, later, third] = [0, 0, 0].map(|core| sim.connect(core));
@@ -221,6 +221,6 @@ fn a_failed_sync_ends_the_waits_of_other_cores() {
     assert!(matches!(&reply, RespValue::Error(line) if line.starts_with(b"MISCONF")), "{reply:?}");
     let both: &[&[&str]] = &[&["MULTI"], &["INCR", &c], &["INCR", &other], &["EXEC"]];
     send(&mut sim, third, both);
-    assert!(sim.run_until(500, |sim| sim.connection(third).closed));
+    assert!(sim.run_until(500, |sim| received(sim, third).contains("MISCONF")));
     assert!(!received(&sim, third).contains(":1"));
 }

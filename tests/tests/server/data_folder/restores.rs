@@ -276,6 +276,23 @@ fn an_archive_without_checkpoints_restores_over_a_later_state() {
 }
 
 #[test]
+fn deleted_pools_are_saved_although_a_write_could_not_commit() {
+    // The failed write leaves keys that no reply may expose.
+    let folder = new_folder();
+    let mut server = start(&folder, &["--enable-debug-command", "yes"]);
+    assert_eq!(call(&server, "MSET a 1 b 1 c 1 d 1"), "OK");
+    assert_eq!(call(&server, "DEBUG STORAGE FAIL-WRITE 5"), "OK");
+    let mut client = RawClient::connect(server.address());
+    client.call(&["CLIENT", "DURABILITY", "always"]);
+    client.send(&[b"SET", b"a", &vec![b'v'; 5 << 20]]);
+    assert!(server.wait_for_log("pool failed"));
+    run_in(&folder, "rm shard-*");
+    server.signal("TERM");
+    assert!(server.wait(TIMEOUT).is_some(), "{}", server.log());
+    assert_eq!(call(&start(&folder, &[]), "DBSIZE"), "4");
+}
+
+#[test]
 fn writes_are_refused_while_a_pool_is_unlinked() {
     // Reads work, and writes resume when it is back. SHUTDOWN saves even without the folder.
     let (folder, mut server) = flushed_server();
