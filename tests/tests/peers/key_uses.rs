@@ -194,10 +194,12 @@ impl TranscriptTarget for ServerPair {
     }
 }
 
-fn compare(metric: Metric) {
+/// Compares on the server with this index, and in a long run on all.
+fn compare(metric: Metric, server: usize) {
     let transcripts = shard_transcripts();
     let mut failures = Vec::new();
-    for arguments in SERVERS {
+    let count = eagle_tests::rounds(1, SERVERS.len()).min(SERVERS.len());
+    for arguments in SERVERS.into_iter().cycle().skip(server).take(count) {
         let (mut common, mut compared) = (BTreeSet::new(), BTreeSet::from(UNCOMPARED));
         for mode in [ClockMode::Stopped, ClockMode::Frozen, ClockMode::Real] {
             let mut pair = ServerPair::start(mode, metric, arguments);
@@ -222,12 +224,12 @@ fn compare(metric: Metric) {
 #[ignore = "needs Redis"]
 fn each_command_uses_the_keys_that_it_uses_in_redis() {
     // Nearly each lookup counts, also that of a write that changes nothing.
-    compare(LFU);
+    compare(LFU, 1);
 }
 
 #[test]
 #[ignore = "needs Redis"]
 fn under_an_lrm_policy_only_a_change_is_a_use() {
     // Neither the sources of a write count, nor a write that changes nothing.
-    compare(LRM);
+    compare(LRM, 2);
 }

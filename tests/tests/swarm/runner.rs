@@ -205,7 +205,7 @@ fn report_coverage() -> Vec<String> {
 fn fixed_worlds_keep_all_promises() {
     // The same seeds on each machine. Their timing differs from run to run.
     let (runner, mut seeds) =
-        (WorldRunner::new(4), Vec::from_iter(eagle_tests::seeds(0..240)).into_iter());
+        (WorldRunner::new(4), Vec::from_iter(eagle_tests::first_seeds(160, 0..240)).into_iter());
     let failures = runner.run(|_| seeds.next().map(recipe));
     assert!(failures.is_empty(), "{} worlds have failed", failures.len());
 }
