@@ -467,7 +467,7 @@ impl Shard {
     }
 
     /// Records that a new value replaced `old`, and whether the type changed.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn notify_overwrite(&mut self, db: DbId, key: KeyRef<'_>, old: Option<FoundKey>) {
         if let Some(old) = old
             && self

@@ -71,7 +71,9 @@ impl Core {
         context: &mut RequestContext<'_>,
         owner: CoreId,
     ) -> DispatchFlow {
-        if let Some(error) = self.flush_during_migration_error(session, context.meta.spec) {
+        if self.slot_view.is_some()
+            && let Some(error) = self.flush_during_migration_error(session, context.meta.spec)
+        {
             return session.reply_error(error_line(error));
         }
         let waits = match context.meta.spec.route {

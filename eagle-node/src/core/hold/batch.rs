@@ -65,6 +65,8 @@ pub(super) struct TransactionBatch {
     /// Those that have space reserved for markers, and those with an open group of records.
     reserved: CoreSet,
     open: CoreSet,
+    /// Those with data that is only on the disk.
+    cold: CoreSet,
     written_bytes: usize,
 
     /// The keys that it may have changed: all, or those with these hashes and names.
@@ -151,7 +153,7 @@ fn run_plain_member(
         write_bytes: meta.spec.writes().then_some(bytes),
     };
     // It could not wait for a further record of its value.
-    let is_in_memory = |home: &mut Core| !core_at(home, owner).engine.shard.has_cold_data();
+    let is_in_memory = |home: &mut Core| !home.hold.batch.cold.contains(owner);
     home.hold.reset_ready();
     if keys.is_none()
         || bytes > sizes::DIRECT_BYTES_MAX.get()
@@ -168,8 +170,8 @@ fn run_plain_member(
     if is_truncated {
         home.handle_truncated_reply(session, false);
     }
-    let names = meta.spec.key_indices(*args).map(|at| &args[at]);
-    let is_finished = end_member(home, session, names, *now);
+    let name = meta.spec.first_key(*args).and_then(|at| args.get(at));
+    let is_finished = end_member(home, session, name.into_iter(), *now);
     Some(if is_finished { DispatchFlow::Next } else { DispatchFlow::Stop })
 }
 
@@ -255,7 +257,7 @@ fn try_join(
 
         batch.has_all_keys |= scope == KeyScope::All;
         batch.written_bytes += bytes;
-        batch.keys.extend_from_slice(keys);
+        batch.keys.extend(keys.iter().copied());
         transaction.called = batch.open;
     }
     let batch = &mut home.hold.batch;
@@ -269,9 +271,14 @@ fn try_join(
 }
 
 fn can_join(home: &mut Core, id: CoreId, conn: ConnId, now: TurnTime) -> bool {
-    (id == home.id || direct::prepare_core(home, id, now) == CoreReadiness::Ready)
-        && core_at(home, id).engine.locks.is_empty()
-        && !direct::awaits_unlock(home, id, conn)
+    if id != home.id && direct::prepare_core(home, id, now) != CoreReadiness::Ready {
+        return false;
+    }
+    let engine = &core_at(home, id).engine;
+    let (has_locks, is_cold) = (!engine.locks.is_empty(), engine.shard.has_cold_data());
+    let cold = &mut home.hold.batch.cold;
+    *cold = if is_cold { cold.union(CoreSet::from_iter([id])) } else { cold.without(id) };
+    !has_locks && !direct::awaits_unlock(home, id, conn)
 }
 
 /// Ends a member with these declared keys, which has written its reply. Returns as [`commit`] does.

@@ -54,7 +54,7 @@ use crate::{
     },
     engine::replication::StreamBatch,
     origin::{ConnId, CoreId, TurnTime},
-    scheduling::load::NodeLoad,
+    scheduling::load::{BUSY_LOAD, NodeLoad},
     shared::holds::CoreSet,
 };
 
@@ -234,6 +234,11 @@ pub fn set_access(home: &mut Core, access: Option<Box<dyn CoreAccess>>) {
 /// Whether other threads work beside that of this core, each on its own CPU.
 pub(crate) fn is_node_parallel(home: &Core) -> bool {
     home.hold.load.is_parallel()
+}
+
+/// Whether the last report of this core's thread keeps others from holding it.
+pub(crate) fn is_thread_busy(home: &Core) -> bool {
+    home.hold.load.own >= BUSY_LOAD
 }
 
 /// The other cores that the thread must acquire before its next turn, for [`resume`].

@@ -77,7 +77,7 @@ pub(crate) fn prefetch(
     {
         return;
     }
-    let (db, mut located) = (session.db, SmallVec::<_, BATCH_MAX>::new());
+    let (db, mut keys) = (session.db, SmallVec::<_, BATCH_MAX>::new());
     let is_data = |request: &&DecodedRequest| {
         request.spec().is_some_and(|spec| matches!(spec.run, CommandRunner::Shard(_)))
     };
@@ -87,11 +87,20 @@ pub(crate) fn prefetch(
             if !try_hold(home, owner, now) {
                 break;
             }
-            located.push((owner, core_at(home, owner).engine.shard.prefetch_bucket(db, key)));
+            keys.push((owner, key));
         }
     }
-    located.iter().for_each(|&(id, at)| core_at(home, id).engine.shard.prefetch_entries(db, at));
-    located.iter().for_each(|&(id, at)| _ = core_at(home, id).engine.shard.prefetch_record(db, at));
+    if keys.is_empty() {
+        return;
+    }
+    super::with_cores(home, |cores| {
+        let shard = |id: CoreId| &cores[id.index()].as_ref().expect("it is held").engine.shard;
+        let mut located = SmallVec::<_, BATCH_MAX>::new();
+        located
+            .extend(keys.iter().map(|&(id, key)| (shard(id), shard(id).prefetch_bucket(db, key))));
+        located.iter().for_each(|(shard, at)| shard.prefetch_entries(db, *at));
+        located.iter().for_each(|(shard, at)| _ = shard.prefetch_record(db, *at));
+    });
 }
 
 /// Whether the size of its value shows that a command on a core that is held, or free, is short.

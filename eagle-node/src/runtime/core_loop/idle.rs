@@ -50,6 +50,7 @@ impl CoreLoop {
             let skipped_us = if may_skip_ticks { idle::IDLE_TICK_US - TICK_US } else { 0 };
             let tick_us = self.next_tick_us + skipped_us;
             let until_us = self.core.next_deadline_us().map_or(tick_us, |us| us.min(tick_us));
+            let until_us = self.load_report_us().map_or(until_us, |us| us.min(until_us));
             // Some virtual machines' monotonic clocks step back.
             let sleep_us = until_us.saturating_sub(now.mono_us).min(TICK_US + skipped_us);
             self.mesh.set_idle(may_skip_ticks);

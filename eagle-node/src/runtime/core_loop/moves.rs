@@ -26,6 +26,8 @@ pub(super) struct LoadMeter {
     cpu_us: u64,
     /// The time that it has spent since then polling without finding work.
     pub(super) idle_spin_us: u64,
+    /// It has reported a load at which it does not count as idle.
+    was_busy: bool,
 }
 
 impl CoreLoop {
@@ -36,6 +38,11 @@ impl CoreLoop {
                 moves::reserve_id(&self.core, conn);
             }
         }
+    }
+
+    /// When a thread that was busy must wake to report, since others avoid its core until then.
+    pub(super) fn load_report_us(&self) -> Option<u64> {
+        self.load.was_busy.then_some(self.load.since_us + REPORT_INTERVAL_US)
     }
 
     /// Reports the thread's load, if that is due.
@@ -52,7 +59,8 @@ impl CoreLoop {
                 && !self.spin_policy.is_paused(now.mono_us);
             self.lender.lock_spin =
                 Duration::from_micros(if may_spin { self.spin_us() } else { 0 });
-            self.load = LoadMeter { since_us: now.mono_us, cpu_us, idle_spin_us: 0 };
+            let was_busy = hold::is_thread_busy(&self.core);
+            self.load = LoadMeter { since_us: now.mono_us, cpu_us, idle_spin_us: 0, was_busy };
         }
     }
 
