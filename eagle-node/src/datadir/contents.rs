@@ -18,7 +18,7 @@ use super::{
     functions, index_definitions,
     pools::{self, on_file, pool_error, pool_file_name},
     run_record::{self, RunRecord},
-    snapshot::{dated_snapshots, preserve},
+    snapshot::{dated_snapshots, is_preserved, preserve},
 };
 use crate::{
     cluster::driver::has_in_sync_peer,
@@ -152,7 +152,7 @@ fn missing_pools_error(
 ) -> StartError {
     let (outcome, option) = match (placed, plan.as_ref().map(|plan| plan.as_ref()?.path())) {
         (Some(path), _) => {
-            ("load the new file".into(), format!("--load-snapshot {}", path.display()))
+            (format!("load '{}'", path.display()), format!("--load-snapshot {}", path.display()))
         }
         (None, Ok(Some(path))) => (format!("load '{}'", path.display()), String::new()),
         (None, Ok(None)) => ("start empty".into(), String::new()),
@@ -189,8 +189,10 @@ fn check_retry(
     let is_meant = config.accept_damage
         || !config.import.snapshot.is_empty()
         || !config.replica.primary.is_empty();
+    let own = ["", RESTORED_DIR, &config.import.aof_dir].map(|name| config.data_dir().join(name));
+    let is_own = |path: &Path| own.iter().any(|folder| path.parent() == Some(folder));
     match plan.as_ref().and_then(ImportPlan::abandoned_file) {
-        Some(path) if !(is_meant || path.starts_with(config.data_dir()) || has_peer(config)) => {
+        Some(path) if !(is_meant || is_own(path) || has_peer(config)) => {
             Err(StartError::Pools(format!(
                 "'{}' was being imported and is gone: put it back, name another file with \
                  'load-snapshot', or start without it by 'accept-damage yes'.",
@@ -211,21 +213,22 @@ fn choose_import(config: &Config, found: &FoundFolder) -> Result<Option<ImportPl
     if is_retry || last_run.pools == PoolOrigin::New || !config.replica.primary.is_empty() {
         return plan.map_err(failed).and_then(|plan| check_retry(config, plan));
     }
-    let placed = placed_files(config, found);
-    let has_peer = || has_peer(config);
+    let mut placed = placed_files(config, found);
     if last_run.pools == PoolOrigin::Missing {
         // Any file may be older than the pools. So they are only replaced by the snapshot that the
         // last run has named, unless the operator has offered another, or by a newer source.
         let (rescue, restored) = (on_file(dir, run_record::find_rescue)?, dir.join(RESTORED_DIR));
+        // One that may have a part of a transaction is only offered.
+        placed.extend(rescue.clone().filter(|path| is_preserved(path)));
         let is_restored = placed.contains(&restored.join(RESTORED_MANIFEST))
             && on_file(&restored.join(AUTOMATIC_MARKER), file_ops::exists)?;
         return match rescue.as_ref().filter(|_| placed.is_empty()) {
             Some(rescue) => import(rescue),
-            None if is_restored || has_peer() => plan.map_err(failed),
+            None if is_restored || has_peer(config) => plan.map_err(failed),
             None => Err(missing_pools_error(dir, &plan, placed.first(), rescue.as_ref())),
         };
     }
-    if last_run.pools.contradicts_record() && !config.accept_damage && !has_peer() {
+    if last_run.pools.contradicts_record() && !config.accept_damage && !has_peer(config) {
         let is_older = last_run.pools == PoolOrigin::Replaced;
         return Err(StartError::Pools(format!(
             "The pools are {} those of the last start, which may be hidden by a mount: put those \

@@ -30,6 +30,8 @@ pub(crate) struct FoundFolder {
     pub(super) facts: Option<RunFacts>,
     pub(super) lock: Option<FileStamp>,
     pub(crate) first_pool: Option<Superblock>,
+    /// The lowest set version of the pools.
+    pub(super) set_version: u64,
     pub(super) pools: Vec<FileStamp>,
     /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
     pub(super) resharded: Option<(u64, u64)>,
@@ -44,15 +46,14 @@ impl FoundFolder {
     pub(crate) fn read(config: &Config, pools: &[(u16, PathBuf)]) -> Result<Self, StartError> {
         let dir = config.data_dir();
         let record = on_file(&dir.join(run_record::FILE_NAME), RunRecord::read)?;
-        let open = |(_, path): &(u16, PathBuf)| match PoolFile::open_read_only(path) {
-            Ok(file) => Ok(*file.superblock()),
-            Err(error) => Err(pool_error(path, &error)),
-        };
+        let superblocks = superblocks(pools)?;
+        let oldest = superblocks.iter().min_by_key(|pool| pool.set_version);
         let mut found = Self {
             last_run: RunEvidence::default().judge(),
             facts: record.as_ref().and_then(|record| record.facts.clone()),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?,
-            first_pool: pools.first().map(open).transpose()?,
+            first_pool: superblocks.first().copied(),
+            set_version: oldest.map_or(0, |pool| pool.set_version),
             pools: stamps(pools)?,
             resharded: None,
             recorded: RunRecord { pools: record.as_ref().and_then(|it| it.pools), facts: None },
@@ -60,12 +61,12 @@ impl FoundFolder {
             known: KnownFiles::read(config),
         };
         let [_, snapshot] = snapshot_paths(config);
-        let both = record.as_ref().zip(found.first_pool);
+        let both = record.as_ref().zip(oldest);
         let mut evidence = RunEvidence {
             has_pools: !pools.is_empty(),
             has_record: record.is_some(),
-            contradicts_record: both.is_some_and(|(record, pool)| record.contradicts(&pool)),
-            has_other_seed: both.is_some_and(|(record, pool)| record.names_other_set(&pool)),
+            contradicts_record: both.is_some_and(|(record, pool)| record.contradicts(pool)),
+            has_other_seed: both.is_some_and(|(record, pool)| record.names_other_set(pool)),
             is_snapshot_new: found.is_new(&snapshot),
             may_be_unrecorded: found.known.is_empty() && !is_foreign(&snapshot),
             ..RunEvidence::default()
@@ -139,6 +140,11 @@ fn add_evidence(
         }
     }
     Ok(())
+}
+
+pub(super) fn superblocks(pools: &[(u16, PathBuf)]) -> Result<Vec<Superblock>, StartError> {
+    let read = |path: &Path| PoolFile::open_read_only(path).map(|file| *file.superblock());
+    pools.iter().map(|(_, path)| read(path).map_err(|error| pool_error(path, &error))).collect()
 }
 
 pub(super) fn stamps(pools: &[(u16, PathBuf)]) -> Result<Vec<FileStamp>, StartError> {

@@ -101,6 +101,8 @@ pub(crate) struct PoolSet {
     pub(crate) shutdown_counts: ShutdownCounts,
     /// What this run has recorded.
     pub(super) facts: RunFacts,
+    /// The [`Superblock::set_version`] in its record.
+    pub(crate) next_set_version: u64,
 }
 
 /// A shard's pool.
@@ -246,6 +248,7 @@ impl PoolSet {
             at_startup,
             shutdown_counts,
             facts: RunFacts::default(),
+            next_set_version: 0,
         }))
     }
 
@@ -383,15 +386,15 @@ impl PoolSet {
         files.into_iter().map(|file| Ok(Pool { growth_file: reopen(file.path())?, file })).collect()
     }
 
-    /// Raises [`Superblock::set_version`] by two, so that no pool of an earlier copy fits, and
-    /// records the lengths of the files. All pools must be synced and closed.
+    /// Raises [`Superblock::set_version`] by two in both copies, so that no earlier pool fits,
+    /// and records the lengths of the files. All pools must be synced and closed.
     pub(crate) fn record_clean_shutdown(&self) -> Result<(), StartError> {
         let files = find_in_dirs(&self.dirs)?.into_iter().map(|(_, path)| open(&path));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
         let lowest = files.iter().map(|file| file.superblock().set_version).min().unwrap_or(0);
         write_superblocks(&mut files, lowest + 1, |file| file.superblock().file_bytes_min)?;
         // That has synced their lengths too.
-        write_superblocks(&mut files, lowest + 2, PoolFile::bytes)
+        (0..2).try_for_each(|_| write_superblocks(&mut files, lowest + 2, PoolFile::bytes))
     }
 
     fn create(

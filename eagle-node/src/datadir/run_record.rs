@@ -48,7 +48,8 @@ static OWN_SNAPSHOT: Mutex<Option<(PathBuf, Option<FileStamp>)>> = Mutex::new(No
 /// The contents of the file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RunRecord {
-    /// The hash seed and the set version of the pools, which resharding keeps.
+    /// The hash seed of the pools, which resharding keeps, and their next set version. Both
+    /// superblocks of each pool durably have the one before it, so an older pool is a copy.
     pub(super) pools: Option<(u64, u64)>,
     pub(super) facts: Option<RunFacts>,
 }
@@ -84,10 +85,6 @@ pub(super) struct StopFacts {
 }
 
 impl RunRecord {
-    pub(super) fn of(pool: &Superblock, facts: Option<RunFacts>) -> Self {
-        Self { pools: Some((pool.hash_seed, pool.set_version)), facts }
-    }
-
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         Ok(file_ops::read_text(path)?.map(|text| {
             let mut words = text.split_whitespace();
@@ -120,7 +117,7 @@ impl RunRecord {
         self.contradicts(pool) && !self.names_other_set(pool)
     }
 
-    /// Whether a pool is of another set, or older. A power loss may undo its last step.
+    /// Whether a pool is of another set, or older.
     pub(super) fn contradicts(&self, pool: &Superblock) -> bool {
         self.pools
             .is_some_and(|(seed, version)| pool.hash_seed != seed || pool.set_version + 1 < version)
@@ -164,6 +161,9 @@ impl PoolSet {
         };
         // Only 0.4.0 reads it, which must not take its note for a current one.
         on_file(&dir.join("eagle.anchor"), file_ops::unlink)?;
+        let recorded = found.recorded.pools.filter(|_| !found.last_run.pools.contradicts_record());
+        let next = recorded.filter(|_| found.first_pool.is_some()).map_or(0, |(_, next)| next);
+        self.next_set_version = next.max(found.set_version);
         found.first_pool.iter().for_each(|pool| self.record_pools(pool));
         note_own_snapshot(config);
         Ok(self.facts.id)
@@ -171,14 +171,15 @@ impl PoolSet {
 
     /// Writes the record of this run, which uses the pools of this superblock.
     pub(crate) fn record_pools(&self, pool: &Superblock) {
-        RunRecord::of(pool, Some(self.facts.clone())).write(&self.dir().join(FILE_NAME));
+        let pools = Some((pool.hash_seed, self.next_set_version));
+        RunRecord { pools, facts: Some(self.facts.clone()) }.write(&self.dir().join(FILE_NAME));
     }
 
     /// Records that all pools have synced this version, which no copy from before this run has.
-    pub(crate) fn record_set_version(&self, synced: u64) {
+    pub(crate) fn record_set_version(&mut self, synced: u64) {
+        self.next_set_version = self.next_set_version.max(synced + 1);
         if let Ok(pool) = PoolFile::open_read_only(&self.names[0].path) {
-            // A record permits one step less.
-            self.record_pools(&Superblock { set_version: synced + 1, ..*pool.superblock() });
+            self.record_pools(pool.superblock());
         }
     }
 
@@ -194,18 +195,16 @@ impl PoolSet {
             && shared.index_definitions.load().commands().is_empty();
         let has_local_writes =
             shared.primary_link.has_local_writes() && !config.replica.primary.is_empty();
-        let (path, pool) = (self.dir().join(&config.dbfilename), &self.names[0].path);
-        let pool = PoolFile::open_read_only(pool).map_err(|error| pool_error(pool, &error))?;
+        let path = self.dir().join(&config.dbfilename);
+        let pools = Vec::from_iter((0..).zip(self.names.iter().map(|name| name.path.clone())));
+        let versions = found_folder::superblocks(&pools)?.into_iter().map(|it| it.set_version);
         let snapshot =
             replaced_snapshot(&path).map_or_else(|| on_file(&path, FileStamp::read), Ok)?;
         let is_final = shared.snapshots.in_progress().is_none();
         let snapshot = is_final.then(|| (config.dbfilename.clone(), snapshot));
-        let mut empty_pools = Vec::new();
-        for name in self.names.iter().filter(|_| is_empty) {
-            empty_pools.extend(on_file(&name.path, FileStamp::read)?);
-        }
+        let empty_pools = if is_empty { found_folder::stamps(&pools)? } else { Vec::new() };
         self.facts.stop = Some(StopFacts { empty_pools, has_local_writes, snapshot });
-        self.record_pools(pool.superblock());
+        self.record_set_version(versions.min().unwrap_or(0));
         Ok(())
     }
 
@@ -275,11 +274,10 @@ pub(super) fn recover_last_run(
     found: &FoundFolder,
     pools: &[(u16, PathBuf)],
 ) -> Result<(), StartError> {
-    for (_, path) in pools {
+    for ((_, path), pool) in pools.iter().zip(found_folder::superblocks(pools)?) {
         on_file(path, checkpoint_file::remove_if_left_over)?;
         let stage = eagle_pmem::stage::stage_path(path);
-        let pool = PoolFile::open_read_only(path).map_err(|error| pool_error(path, &error))?;
-        if found.recorded.is_newer_than(pool.superblock()) && on_file(&stage, file_ops::is_file)? {
+        if found.recorded.is_newer_than(&pool) && on_file(&stage, file_ops::is_file)? {
             // Its extents would overwrite those that the older pool still uses.
             on_file(&stage, |stage| preserve(stage).and_then(|()| file_ops::unlink(stage)))?;
         }

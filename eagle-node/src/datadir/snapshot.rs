@@ -63,7 +63,7 @@ mod install;
 mod rewind;
 mod stream;
 
-pub(crate) use install::{dated_snapshots, preserve, remove_unfinished};
+pub(crate) use install::{dated_snapshots, is_preserved, preserve, remove_unfinished};
 
 /// How often the thread checks whether a snapshot that it waits for was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -459,10 +459,8 @@ impl SnapshotWriter {
         let aof = &self.shared.snapshots.aof;
         let is_rescue =
             self.shared.integrity.has_unlinked_pool() && self.shared.snapshots.is_writing_final();
-        let is_doubtful = self.shared.has_successor()
-            || self.shared.integrity.has_partial_transaction.load(Ordering::Acquire);
         let install = || match is_rescue {
-            true => install::install_rescue(&temp, config, aof, is_doubtful),
+            true => install::install_rescue(&temp, config, &self.shared),
             false => install::install(&temp, config, aof),
         };
         let done = written.and_then(|done| install().map(|()| done));

@@ -52,8 +52,6 @@ pub(crate) struct EpochState {
     set_version_interval: u64,
     /// The first epoch of this run, if damage may hide batches of the pool that is being loaded.
     pub(super) first_after_damage: Option<u64>,
-    /// The set version that the syncs of its recovery store, which no earlier copy has.
-    pub(super) first_set_version: u64,
 }
 
 impl ShardEngine {

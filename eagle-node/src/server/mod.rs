@@ -441,7 +441,7 @@ impl ServerNode {
         }
         self.has_announced_ready = true;
         let synced = self.handles.shared.epochs.common_set_version();
-        self.pools.iter().for_each(|pools| pools.record_set_version(synced));
+        self.pools.iter_mut().for_each(|pools| pools.record_set_version(synced));
         if loading.started_unix_ms() > 0 {
             let took_ms = loading.duration_ms();
             tracing::info!("DB loaded from disk: {}.{:03} seconds", took_ms / 1000, took_ms % 1000);

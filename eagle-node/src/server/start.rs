@@ -303,7 +303,8 @@ pub(super) fn open_pools(
     let new_seed = pool_set.as_ref().filter(|pools| pools.is_empty()).map(|_| hash_seed);
     let first_pool = pool_set.as_ref().and_then(|pools| pools.found.first_pool);
     contents::protect_unloaded(config, &plan, first_pool, hash_seed).map_err(import_error)?;
-    let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
+    let loads = vec![pool_set.is_some(); usize::from(cores)];
+    let mut loading = LoadingProgress::begin(&loads, now.unix.0);
     if let Some(import_plan) = &plan.import {
         import_plan.start(config, &loading).map_err(import_error)?;
     } else if pool_set.is_some() {
@@ -316,6 +317,7 @@ pub(super) fn open_pools(
     if let Some(pool_set) = pool_set {
         functions::recover_change(config)?;
         run_id = pool_set.begin_run(config, &plan, pool_id)?;
+        loading.first_set_version = pool_set.next_set_version;
         let shard = core_config(CoreId(0), config, params, None).shard;
         let layout = (params, &config.colocated_patterns[..]);
         pool_set.reshard_if_needed(&numa_nodes, layout, &shard, config)?;

@@ -42,6 +42,8 @@ pub struct LoadingProgress {
     /// It is made once, because cores that decide on different input would truncate acknowledged
     /// writes.
     decision: OnceLock<RecoveryDecision>,
+    /// The [`eagle_pmem::Superblock::set_version`] that the syncs of the recovery store.
+    pub(crate) first_set_version: u64,
 }
 
 #[derive(Debug, Default)]
@@ -68,8 +70,6 @@ pub(crate) struct FoundTransactions {
     pub stable_epoch: u64,
     /// The log records that mark the steps of the other transactions.
     pub marks: Vec<TransactionMark>,
-    /// That of its pool.
-    pub set_version: u64,
 }
 
 /// What recovery makes of the marks of all shards.
@@ -77,8 +77,6 @@ pub(crate) struct FoundTransactions {
 pub(crate) struct RecoveryDecision {
     /// The highest epoch that any pool names.
     pub epoch_max: u64,
-    /// The lowest [`eagle_pmem::Superblock::set_version`].
-    pub set_version_min: u64,
     /// The outcome for each shard.
     pub verdicts: Vec<RecoveryVerdict>,
     /// The transactions among the marks that are applied, some of them several times.
@@ -102,8 +100,7 @@ impl RecoveryDecision {
             _ => mark.id.epoch,
         };
         let epoch_max = marks.iter().flatten().map(epoch_of).fold(stable_epoch, u64::max);
-        let applied = applied.map(|mark| mark.id).collect();
-        Self { epoch_max, set_version_min: 0, applied, verdicts }
+        Self { epoch_max, applied: applied.map(|mark| mark.id).collect(), verdicts }
     }
 
     /// Whether this transaction is among the marks, and is applied.
@@ -250,9 +247,10 @@ impl LoadingProgress {
             let take = |core: &CoreProgress| core.transactions().replace(Default::default());
             let found: Vec<_> = self.cores.iter().filter_map(take).collect();
             let stable_epoch = found.iter().map(|it| it.stable_epoch).max().unwrap_or_default();
-            let set_version_min = found.iter().map(|it| it.set_version).min().unwrap_or_default();
-            let marks = Vec::from_iter(found.into_iter().map(|it| it.marks));
-            RecoveryDecision { set_version_min, ..RecoveryDecision::new(stable_epoch, &marks) }
+            RecoveryDecision::new(
+                stable_epoch,
+                &Vec::from_iter(found.into_iter().map(|it| it.marks)),
+            )
         };
         let has_all = self.cores.iter().all(|core| core.transactions().is_some());
         has_all.then(|| self.decision.get_or_init(decide))
@@ -287,7 +285,7 @@ mod tests {
         // Core 2 has no pool, and core 3 finishes without a recovery.
         let loading = LoadingProgress::begin(&[true, true, false, true], 0);
         let submit = |core, stable_epoch| {
-            let found = || FoundTransactions { stable_epoch, ..FoundTransactions::default() };
+            let found = || FoundTransactions { stable_epoch, marks: Vec::new() };
             let decision = loading.submit_transactions(CoreId(core), found)?;
             Some((decision.epoch_max, decision.verdicts.len()))
         };

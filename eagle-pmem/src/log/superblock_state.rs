@@ -41,9 +41,10 @@ pub(super) struct SuperblockState {
     version_wanted: u32,
     /// The version of the copy that was synced last.
     version_synced: u32,
-    /// The set version that this process has synced, and the desired one.
+    /// The same for the set version, as far as this process has synced it.
     set_version: u64,
     set_version_wanted: u64,
+    set_version_synced: u64,
 }
 
 impl SuperblockState {
@@ -59,6 +60,7 @@ impl SuperblockState {
             // What a killed process has written may not be durable.
             set_version: 0,
             set_version_wanted: 0,
+            set_version_synced: 0,
         }
     }
 
@@ -96,12 +98,7 @@ impl Log {
         }
     }
 
-    /// The set version of the newest superblock, which may not be durable.
-    pub fn set_version(&self) -> u64 {
-        self.superblock_state.as_ref().map_or(0, |state| state.superblock.set_version)
-    }
-
-    /// The set version that is known to be durable. 0 until this process has synced a superblock.
+    /// The set version that both copies have durably. 0 until this process has synced them.
     pub fn synced_set_version(&self) -> u64 {
         self.superblock_state.as_ref().map_or(0, |state| state.set_version)
     }
@@ -164,8 +161,9 @@ impl Log {
             }
             state.unsynced_copy_position = None;
             state.stable_epoch = state.superblock.stable_epoch;
-            state.set_version = state.superblock.set_version;
-            // The other copy may still have the old version.
+            // The other copy may still have the old versions.
+            state.set_version =
+                std::mem::replace(&mut state.set_version_synced, state.superblock.set_version);
             if std::mem::replace(&mut state.version_synced, state.superblock.version)
                 == state.superblock.version
             {

@@ -302,12 +302,6 @@ impl Shard {
         self.log.set_all_shards_durable_epoch(epoch);
     }
 
-    /// See [`eagle_pmem::Log::set_version`].
-    #[must_use]
-    pub fn set_version(&self) -> u64 {
-        self.log.set_version()
-    }
-
     /// Raises the pool's [`eagle_pmem::Superblock::set_version`] to at least this.
     pub fn raise_set_version(&mut self, set_version: u64) {
         self.log.raise_set_version(set_version);

@@ -14,6 +14,7 @@ use std::{
     fs::{self, File},
     io::{self, Read as _},
     path::{Path, PathBuf},
+    sync::atomic::Ordering,
     time::SystemTime,
 };
 
@@ -29,7 +30,7 @@ use crate::{
         known_files::{FileFingerprint, KnownFiles, is_foreign},
         source::{loadable_files, may_share_dir, redis_aof, snapshot_paths},
     },
-    shared::snapshots::AofRewriteState,
+    shared::{SharedState, snapshots::AofRewriteState},
 };
 
 const COPY_BYTES_PER_SYNC: u64 = 32 << 20;
@@ -75,21 +76,17 @@ pub(super) fn install(temp: &Path, config: &Config, aof: &AofRewriteState) -> io
 }
 
 /// Installs the last snapshot of unlinked pools. It gets a name that no start loads if the operator
-/// is restoring another file or other pools, or if it `is_doubtful`: another node may continue, or
-/// it may have a part of a transaction.
-pub(super) fn install_rescue(
-    temp: &Path,
-    config: &Config,
-    aof: &AofRewriteState,
-    is_doubtful: bool,
-) -> io::Result<()> {
+/// is restoring another file or other pools, if another node may continue, or if it may have a part
+/// of a transaction.
+pub(super) fn install_rescue(temp: &Path, config: &Config, shared: &SharedState) -> io::Result<()> {
     let [newest, alias] = snapshot_paths(config);
     // A start might prefer an outdated AOF to the placed file.
     let is_placed = run_record::replaced_snapshot(&alias).is_some() && redis_aof(config).is_none();
     let has_pools =
         pools::find(config).is_ok_and(|found| found.len() == usize::from(config.shards));
-    if !is_placed && !has_pools && !is_doubtful {
-        install(temp, config, aof)?;
+    let is_only_copy = !is_placed && !has_pools && !shared.has_successor();
+    if is_only_copy && !shared.integrity.has_partial_transaction.load(Ordering::Acquire) {
+        install(temp, config, &shared.snapshots.aof)?;
         return run_record::record_rescue(config, &newest);
     }
     let kept = preserved_path(&newest, "unloaded", temp)?;
@@ -98,6 +95,9 @@ pub(super) fn install_rescue(
         "The data of this server is saved as '{}', which no start loads",
         kept.display()
     );
+    if is_only_copy {
+        run_record::record_rescue(config, &kept)?;
+    }
     // A start loads the later of the two, and a backup may have its old time.
     if is_placed
         && file_ops::is_file(&newest)?
@@ -152,6 +152,11 @@ pub(crate) fn preserve(path: &Path) -> io::Result<()> {
     let kept = link_or_rename(path, "unloaded")?;
     tracing::warn!("'{}' was not loaded, and is kept as '{}'", path.display(), kept.display());
     Ok(())
+}
+
+/// Whether a file has such a name.
+pub(crate) fn is_preserved(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().contains("-unloaded-"))
 }
 
 fn link_or_rename(path: &Path, label: &str) -> io::Result<PathBuf> {

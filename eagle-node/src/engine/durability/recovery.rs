@@ -100,7 +100,7 @@ impl ShardEngine {
         }
         if is_fully_read(&self.shard) {
             self.recovery = RecoveryPhase::Committing;
-            self.shard.raise_set_version(self.epoch.first_set_version);
+            self.shard.raise_set_version(self.shared.loading.first_set_version);
             if let Some(epoch) = self.epoch.first_after_damage.take()
                 && !self.shard.recovery_report().damage.is_empty()
             {
@@ -114,8 +114,12 @@ impl ShardEngine {
                 self.gate.finish_immediate_commit(position);
             }
             if !self.gate.commits_need_file_io() {
-                // This removes the keys that have lost a part.
-                self.sync_without_io();
+                // This removes the keys that have lost a part. Each superblock needs a sync too.
+                for _ in 0..2 {
+                    let position = self.shard.commit().position;
+                    self.gate.finish_immediate_commit(position);
+                    self.sync_without_io();
+                }
             }
             self.start_serving_if_durable(now.unix.0);
         }
@@ -124,7 +128,10 @@ impl ShardEngine {
     /// Starts serving once all loaded data is durable. On a nearly full disk, the space kept back
     /// for deletes has been allocated by then, if possible.
     pub(crate) fn start_serving_if_durable(&mut self, unix_ms: u64) {
-        let is_ready = self.shard.load_progress().is_none() && !self.shard.awaits_delete_reserve();
+        let has_version = self.shard.synced_set_version() >= self.shared.loading.first_set_version;
+        let is_ready = self.shard.load_progress().is_none()
+            && !self.shard.awaits_delete_reserve()
+            && (has_version || !self.gate.commits_need_file_io());
         if self.recovery == RecoveryPhase::Committing && is_ready {
             self.recovery = RecoveryPhase::Open;
             eagle_pmem::reached!("shard_loaded");
@@ -158,13 +165,11 @@ impl ShardEngine {
         let found = || FoundTransactions {
             stable_epoch: shard.stable_epoch(),
             marks: shard.transaction_markers(),
-            set_version: shard.set_version(),
         };
         let Some(decision) = self.shared.loading.submit_transactions(self.id, found) else {
             return false;
         };
         self.shared.epochs.raise_epoch(decision.epoch_max + 1);
-        self.epoch.first_set_version = decision.set_version_min + 1;
         let is_damage = |mark: &TransactionMark| mark.step == TransactionStep::Damage;
         let has_damage = self.shard.transaction_markers().iter().any(is_damage);
         self.epoch.first_after_damage = has_damage.then_some(decision.epoch_max + 1);

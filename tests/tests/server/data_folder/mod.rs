@@ -192,6 +192,29 @@ fn older_pools_are_refused_after_a_crash_and_take_no_newer_stage() {
 }
 
 #[test]
+fn a_start_gives_both_superblocks_of_each_pool_its_version() {
+    // So a bad bit in one loses nothing after a crash, and any single older pool is refused.
+    let [folder, older] = [new_folder(), new_folder()];
+    stop(start(&folder, &[]));
+    copy_files(folder.path(), "shard-01.pool", older.path());
+    let server = start(&folder, &["--sync", "no"]);
+    assert!(server.wait_for_log("Ready to accept"));
+    assert_eq!(call(&server, "MSET a 1 b 2 c 3 d 4"), "OK");
+    drop(server);
+    for at in [20, SUPERBLOCK_BYTES + 20] {
+        let copy = new_folder();
+        copy_files(folder.path(), "shard-* eagle.*", copy.path());
+        let path = copy.path().join("shard-01.pool");
+        let mut bytes = fs::read(&path).expect("a pool");
+        bytes[at] ^= 4;
+        fs::write(path, bytes).expect("a pool");
+        assert_eq!(call(&start(&copy, &[]), "DBSIZE"), "4");
+    }
+    copy_files(older.path(), "shard-01.pool", folder.path());
+    assert!(try_start(&folder, &[]).is_none());
+}
+
+#[test]
 fn a_server_without_persistence_leaves_its_folder_empty() {
     // The folder has only the log that the test keeps there.
     let folder = new_folder();
