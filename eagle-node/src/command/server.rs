@@ -84,7 +84,12 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     let wants_snapshot =
         (save || !no_save && saves_by_default) && !core.shared().loading.is_loading();
     // After a disk error, only a rescue can succeed.
-    let would_fail = core.engine.has_storage_failed() && !needs_rescue;
+    let is_full = integrity.has_full_pool() && !needs_rescue;
+    let would_fail = is_full || core.engine.has_storage_failed() && !needs_rescue;
+    if wants_snapshot && is_full && !force {
+        tracing::warn!("A pool is full. The last snapshot failed, so the server keeps running.");
+        return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
+    }
     if wants_snapshot && !(force && would_fail) {
         // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));

@@ -352,7 +352,7 @@ impl ServerNode {
             shared.needs_rescue_snapshot()
         };
         // After a disk error, only a rescue can succeed.
-        let can_save = || self.check_storage().is_ok();
+        let can_save = || self.check_storage().is_ok() && !shared.integrity.has_full_pool();
         match event {
             MainEvent::Signal => {
                 needs_rescue()

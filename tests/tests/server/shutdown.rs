@@ -370,3 +370,18 @@ fn only_force_exits_when_the_final_snapshot_fails() {
     client.send(&[b"SHUTDOWN", b"SAVE", b"FORCE"]);
     assert!(server.wait(Duration::from_secs(60)).expect("it exits").success(), "{}", server.log());
 }
+
+#[test]
+fn a_stop_does_not_wait_for_a_transaction_on_a_full_disk() {
+    // The transaction keeps its locks, which a last snapshot would need.
+    let options = ["--shards", "2", "--save", "3600 1", "--enable-debug-command", "yes"];
+    let mut server = ServerProcess::eagledb(&[&options[..], &["--pool", "file"]].concat());
+    let [mut admin, mut writer] = [(); 2].map(|()| RawClient::connect(server.address()));
+    admin.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]);
+    let value = vec![b'v'; 5 << 20];
+    writer.send(&[b"MSET", b"a", &value, b"b", &value, b"c", b"1", b"d", b"1"]);
+    assert!(server.wait_for_log("There is no space for a write"));
+    assert!(matches!(admin.call(&["SHUTDOWN"]), RespValue::Error(_)));
+    admin.send(&[b"SHUTDOWN", b"FORCE"]);
+    assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
+}

@@ -556,7 +556,7 @@ impl ShardEngine {
         self.storage.unsynced.add(&writing.ranges);
         let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !self.draining;
         if std::mem::replace(&mut self.storage.is_disk_full, is_disk_full) != is_disk_full {
-            self.log_disk_full(is_disk_full);
+            self.report_disk_full(is_disk_full);
         }
         if is_disk_full {
             writing.retry_us = now.mono_us + WRITE_RETRY_US;
@@ -693,14 +693,17 @@ impl ShardEngine {
         }
     }
 
-    fn log_disk_full(&self, is_disk_full: bool) {
+    fn report_disk_full(&self, is_disk_full: bool) {
+        let full_pools = &self.shared.integrity.full_pools;
         if is_disk_full {
+            full_pools.fetch_add(1, Ordering::AcqRel);
             tracing::error!(
                 "There is no space for a write to shard {}'s pool. Writes get MISCONF. Free disk \
                  space: writes then resume automatically.",
                 self.id.0
             );
         } else {
+            full_pools.fetch_sub(1, Ordering::AcqRel);
             tracing::info!("Shard {} can write to its pool again", self.id.0);
         }
     }

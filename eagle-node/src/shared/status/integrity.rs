@@ -19,6 +19,8 @@ pub(crate) struct NodeIntegrity {
     pub(crate) has_failed_to_load: AtomicBool,
     /// A write or sync of a pool has failed.
     pub(crate) has_storage_failed: AtomicBool,
+    /// The pools with a write that is retried until the disk has space.
+    pub(crate) full_pools: AtomicU16,
     /// A pool's path no longer names the open file. Writes to it succeed, so this is not a failure
     /// that a retry could clear.
     pub(crate) is_pool_unlinked: AtomicBool,
@@ -43,6 +45,12 @@ impl NodeIntegrity {
     #[inline]
     pub(crate) fn has_unlinked_pool(&self) -> bool {
         self.is_pool_unlinked.load(Ordering::Acquire)
+    }
+
+    /// Whether a snapshot cannot succeed until the disk has space. It would wait for the locks of
+    /// transactions that cannot commit.
+    pub(crate) fn has_full_pool(&self) -> bool {
+        self.full_pools.load(Ordering::Acquire) > 0
     }
 
     /// Records the change of a shard's state.
