@@ -94,6 +94,9 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
         false if !is_locked => return Ok(StartOutcome::LockAllAndRestart),
         _ => {}
     }
+    if is_locked {
+        core.enclose_index_change(call.session);
+    }
     // Uses the command's name from the table, even if it was renamed for clients.
     let name = std::iter::once(call.spec.name.as_bytes());
     let parts = name.chain(call.args.iter().skip(1)).collect();

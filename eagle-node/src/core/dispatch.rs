@@ -553,10 +553,14 @@ impl Core {
             // It waits until the preceding multi-shard commands have been sent.
             return true;
         }
-        // Messages relayed from other nodes are already in flight.
-        let is_relayed = session.is_internal() && row.spec.group == CommandGroup::PubSub;
+        // `WAIT` covers all of the client's earlier writes.
+        let is_wait = || {
+            row.spec.group == CommandGroup::Generic
+                && row.spec.flags.contains(CommandFlags::BLOCKING)
+        };
+        // Relayed messages are already in flight, and a running command may need the node's sync.
         if self.ongoing.pause.mode().is_some()
-            && !is_relayed
+            && !(session.is_internal() && (row.spec.group == CommandGroup::PubSub || is_wait()))
             && self.waits_for_pause(session, row.spec)
         {
             return true;
@@ -565,9 +569,7 @@ impl Core {
         let needs_replies = match row.spec.group {
             // A client must not receive messages that it published before it subscribed.
             CommandGroup::PubSub => !is_publish,
-            // `WAIT` covers all of the client's earlier writes.
-            CommandGroup::Generic => row.spec.flags.contains(CommandFlags::BLOCKING),
-            _ => false,
+            _ => is_wait(),
         };
         if session.replies.has_pending() && (needs_replies || session.replies.is_full()) {
             session.stop_reason = StopReason::AwaitsReplies;

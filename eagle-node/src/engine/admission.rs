@@ -100,6 +100,15 @@ impl ShardEngine {
             && self.read_durable_position(context).is_some()
     }
 
+    /// The limit that refuses a client's write of about `bytes` without trying to free anything.
+    #[inline]
+    pub(crate) fn fixed_refusal(&self, bytes: usize) -> Option<WriteRefusal> {
+        match self.shard.needs_wide_ids() {
+            true => Some(WriteRefusal::Ids),
+            false => self.fills_cgroup(bytes).then_some(WriteRefusal::Cgroup),
+        }
+    }
+
     /// Frees space for a write of about `bytes` on this core's shard. Its *headroom* is the memory
     /// that the node may still use.
     ///
@@ -114,15 +123,10 @@ impl ShardEngine {
         if self.shard.exceeds_pool_limit(bytes) {
             return Err(WriteRefusal::Space);
         }
-        if self.shard.needs_wide_ids() && !source.is_replayed() {
-            return Err(WriteRefusal::Ids);
-        }
-        if self.fills_cgroup(bytes) && !source.is_replayed() {
+        if self.fixed_refusal(bytes).is_some() && !source.is_replayed() {
             // Keys may have been deleted since.
             self.update_memory_pressure();
-            if self.fills_cgroup(bytes) {
-                return Err(WriteRefusal::Cgroup);
-            }
+            self.fixed_refusal(bytes).map_or(Ok(()), Err)?;
         }
         let is_unlimited = self.config.memory_limit() == 0
             && !self.shard.must_evict_for_pool()

@@ -27,6 +27,8 @@ pub(super) enum JobError {
     /// `ACL LOAD` failed, with the message from the `config` module.
     #[error("ERR {0}")]
     LoadUsers(String),
+    #[error("MISCONF The writes before this change could not be synced")]
+    NotSynced,
     #[error(
         "ERR There was an error trying to save the ACLs. Please check the server logs for more \
          information"

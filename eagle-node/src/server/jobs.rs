@@ -5,7 +5,9 @@
 //! I/O runs on a separate thread, because a hung disk must not block the main thread, which pings
 //! systemd's watchdog.
 
-use std::sync::{Arc, Mutex, PoisonError, mpsc::Sender};
+use std::sync::{Arc, Mutex, PoisonError, atomic::Ordering, mpsc::Sender};
+
+use eagle_resp::RespValue;
 
 use super::{job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings, upgrade};
 use crate::{
@@ -179,11 +181,17 @@ fn run_blocking_job(
 /// Changes libraries or index definitions, while all keys are locked. Their files are synced, so
 /// the earlier writes are synced first: a power failure must not keep only the later change.
 fn define(task: &JobTask, shared: &SharedState, context: &JobContext) -> Result<i64, JobError> {
-    if shared.libraries_file.is_some() && !shared.loading.is_loading() {
-        // A failed disk reports itself, and fails the change if it has that file too.
-        let _ = context.loopback.connect(0).and_then(|stream| {
+    // A change within a transaction is stored after its commit, which is synced.
+    if shared.libraries_file.is_some()
+        && !shared.loading.is_loading()
+        && !shared.has_uncommitted_flush.load(Ordering::SeqCst)
+    {
+        let reply = context.loopback.connect(0).and_then(|stream| {
             ServerConnection::loopback(stream).call(&[b"WAITAOF", b"1", b"0", SYNC_TIMEOUT_MS])
         });
+        if !matches!(reply, Ok(RespValue::Array(counts)) if counts[0] == RespValue::Integer(1)) {
+            return Err(JobError::NotSynced);
+        }
     }
     perform_file_job(task, shared)
 }

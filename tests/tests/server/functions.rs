@@ -378,3 +378,28 @@ fn a_crash_keeps_a_library_only_with_the_writes_of_its_transaction() {
         assert!(!dir.path().join("eagle.functions-pending").exists());
     }
 }
+
+#[test]
+fn a_crash_keeps_a_change_of_indexes_only_with_its_transaction() {
+    // It comes within the transaction, or after it.
+    const ENDLESS: &str = "redis.log(redis.LOG_WARNING, 'it runs') while true do end";
+    for (shards, is_committed) in ["1", "4"].into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut node = ServerProcess::eagledb(&["--shards", shards]);
+        let (dir, mut conn) = (node.dir_handle(), RawClient::connect(node.address()));
+        conn.call(&["FT.CREATE", "old", "SCHEMA", "name", "TEXT"]);
+        conn.call(&["MULTI"]);
+        conn.call(&["SET", "key", "1"]);
+        conn.call(&["FT.DROPINDEX", "old"]);
+        conn.call(&["FT.CREATE", "new", "SCHEMA", "name", "TEXT"]);
+        conn.call(if is_committed { &["PING"] } else { &["EVAL", ENDLESS, "0"] });
+        conn.send(&[b"EXEC"]);
+        assert!(if is_committed { conn.reply().is_ok() } else { node.wait_for_log("it runs") });
+        node.signal("KILL");
+        node.wait(Duration::from_secs(60)).expect("it ends");
+        let node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", shards]);
+        let mut conn = RawClient::connect(node.address());
+        assert_eq!(conn.call_when_ready(&["DBSIZE"]), RespValue::Integer(is_committed.into()));
+        let name = RespValue::Bulk(if is_committed { "new" } else { "old" }.into());
+        assert_eq!(conn.call(&["FT._LIST"]), RespValue::Array(vec![name]), "{shards}");
+    }
+}

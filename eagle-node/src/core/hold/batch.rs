@@ -171,7 +171,10 @@ fn run_plain_member(
         home.handle_truncated_reply(session, false);
     }
     let name = meta.spec.first_key(*args).and_then(|at| args.get(at));
-    let is_finished = end_member(home, session, name.into_iter(), *now);
+    // A key that has expired is removed before the next command.
+    let must_commit = !meta.spec.writes() && core_at(home, owner).engine.shard.has_hidden_keys();
+    let is_finished = end_member(home, session, name.into_iter(), *now)
+        && (!must_commit || commit(home, session, *now));
     Some(if is_finished { DispatchFlow::Next } else { DispatchFlow::Stop })
 }
 
@@ -239,7 +242,9 @@ fn try_join(
             && new_cores.iter().all(|id| can_join(home, id, conn, now));
     let has_space = |id: CoreId| {
         let core = core_at(home, id);
-        core.engine.shard.has_ample_space(bytes) && has_memory(core)
+        core.engine.shard.has_ample_space(bytes)
+            && core.engine.fixed_refusal(bytes).is_none()
+            && has_memory(core)
     };
     if !has_cores || writes && !cores.iter().all(has_space) || !is_in_memory(home) {
         return false;

@@ -54,6 +54,19 @@ impl Core {
         }
     }
 
+    /// Makes a change of index definitions a part of the session's `EXEC`, if that has other
+    /// commands and is logged. They are then stored as after a flush ([`flush`]).
+    pub(crate) fn enclose_index_change(&mut self, session: &Session) {
+        if session.transaction.as_ref().is_some_and(|it| it.is_exec() && it.contents.count > 1)
+            && self.shared.index_definitions_file.is_some()
+            && self.engine.transaction_id(session.conn).is_some()
+        {
+            self.ongoing.flushing_client = Some(session.conn);
+            self.shared.has_uncommitted_flush.store(true, std::sync::atomic::Ordering::SeqCst);
+            self.enlist_shard(self.id, session.conn);
+        }
+    }
+
     /// Makes a change of the libraries a part of the session's `EXEC`, if that has other commands
     /// and is logged. Returns the ID by which a start after a crash decides on it.
     pub(crate) fn enclose_library_change(

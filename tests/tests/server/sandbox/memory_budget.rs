@@ -165,3 +165,19 @@ fn no_role_exceeds_a_cgroup_with_maxmemory_at_four_fifths() {
         assert!(peaks.iter().all(|mib| *mib < 256), "{shards} shards, {policy}: {peaks:?} MiB");
     }
 }
+
+#[test]
+#[ignore = "long: needs a mount namespace"]
+fn a_deep_pipeline_is_refused_before_it_fills_a_cgroup() {
+    // There is no `maxmemory`, and the writes share their commits on held cores.
+    let program = RestrictedServer::new(&SHOW_CGROUP.replace("268435456", "100663296"));
+    let server = ServerProcess::start(&program.path(), &["--shards", "4"]);
+    let (mut client, value) = (RawClient::connect(server.address()), "v".repeat(1000));
+    let is_refused = |round: u32| {
+        let lines = (0..32).map(|key| format!("SET {round}:{key} {value}\r\n"));
+        client.write(String::from_iter(lines).as_bytes()).expect("it reads");
+        (0..32).filter(|_| matches!(client.reply(), Ok(RespValue::Error(_)))).count() > 0
+    };
+    assert!((0..4000).any(is_refused));
+    assert!(anonymous_mib(server.pid()) < 96);
+}
