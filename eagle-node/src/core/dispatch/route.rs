@@ -112,6 +112,9 @@ impl Core {
             CommandRoute::Keys(_) | CommandRoute::Split(_) => self.has_single_owner(context, owner),
             _ => false,
         };
+        if linked::waits_for_links(self, session, context) {
+            return DispatchFlow::Wait;
+        }
         let linked_plan = linked::plan(self, session, context, has_single_owner);
         let has_single_owner = has_single_owner && linked_plan.is_none();
         let shard = (has_single_owner && !waits && is_one_step(context.meta.spec, context.args))

@@ -89,6 +89,25 @@ fn rules_survive_replication_a_rewind_and_restarts() {
 }
 
 #[test]
+fn a_rule_follows_a_rename_within_a_long_transaction() {
+    // Its commands overlap on several shards, also in the batch of a replica.
+    let [single, sharded, replica] = ["1", "4", "3"].map(|shards| start(&["--shards", shards]));
+    replicate(&replica, &single);
+    await_offset(&replica, 0);
+    let steps = (0..300).map(|n| {
+        format!(
+            "TS.CREATE a{n}; TS.CREATE b{n} LABELS a b; \
+             TS.CREATERULE a{n} b{n} AGGREGATION sum 10; RENAME a{n} c{n}; RENAME c{n} d{n}; \
+             TS.ADD d{n} 1 1; TS.ADD d{n} 11 1; "
+        )
+    });
+    let transaction = format!("MULTI; {}EXEC", String::from_iter(steps));
+    assert_eq!(call(&sharded, &transaction), call(&single, &transaction));
+    assert_converges(&replica, &single);
+    assert_eq!(call(&sharded, "DEBUG DIGEST"), call(&single, "DEBUG DIGEST"));
+}
+
+#[test]
 fn a_cluster_migrates_rules_and_queries_all_nodes() {
     // The slot moves atomically, and then back key by key.
     let cluster = TestCluster::start(2, &DEBUG);

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     core::{
         Core,
-        connection::Session,
+        connection::{Session, StopReason},
         hold::direct,
         locks::LockedKeys,
         rpc::merge::{encode_error, merge_parts, reply_bulk, reply_elements},
@@ -134,6 +134,27 @@ pub(super) fn lock_all(
     state.locks.restart_with_all_keys(core.cores);
     core.ongoing.fan_outs.store_transaction(index, state);
     core.advance_transaction(index, now);
+}
+
+/// Whether a command must wait until the link filter has the links that its connection has created.
+/// If so, stops the session. This also applies within a transaction, whose commands overlap.
+#[inline]
+pub(crate) fn waits_for_links(
+    core: &Core,
+    session: &mut Session,
+    context: &RequestContext<'_>,
+) -> bool {
+    let spec = context.meta.spec;
+    if !spec.follows_links(context.args) {
+        return false;
+    }
+    if session.order.may_create_link && session.replies.has_pending() {
+        session.stop_reason = StopReason::AwaitsReplies;
+        return true;
+    }
+    session.order.may_create_link = spec.changes_links()
+        || spec.route == CommandRoute::Keys(MultiKeyPlan::Move) && may_follow(core, context);
+    false
 }
 
 /// The plan of a command that needs the steps of this module.
