@@ -29,6 +29,8 @@ pub(super) enum JobError {
     LoadUsers(String),
     #[error("MISCONF The writes before this change could not be synced")]
     NotSynced,
+    #[error("ERR the server is shutting down")]
+    ShuttingDown,
     #[error(
         "ERR There was an error trying to save the ACLs. Please check the server logs for more \
          information"

@@ -190,7 +190,8 @@ fn define(task: &JobTask, shared: &SharedState, context: &JobContext) -> Result<
             ServerConnection::loopback(stream).call(&[b"WAITAOF", b"1", b"0", SYNC_TIMEOUT_MS])
         });
         if !matches!(reply, Ok(RespValue::Array(counts)) if counts[0] == RespValue::Integer(1)) {
-            return Err(JobError::NotSynced);
+            let is_stopping = context.loopback.is_closed();
+            return Err(if is_stopping { JobError::ShuttingDown } else { JobError::NotSynced });
         }
     }
     perform_file_job(task, shared)
