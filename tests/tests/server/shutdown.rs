@@ -385,3 +385,20 @@ fn a_stop_does_not_wait_for_a_transaction_on_a_full_disk() {
     admin.send(&[b"SHUTDOWN", b"FORCE"]);
     assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
 }
+
+#[test]
+fn deleted_pools_are_saved_although_a_transaction_waits_for_space() {
+    // The snapshot needs its locks, and has the only copy of the data.
+    let options = ["--shards", "2", "--pool", "file", "--enable-debug-command", "yes"];
+    let mut server = ServerProcess::eagledb(&options);
+    let [mut admin, mut writer] = [(); 2].map(|()| RawClient::connect(server.address()));
+    admin.call(&["SET", "kept", "1"]);
+    admin.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]);
+    let value = vec![b'v'; 5 << 20];
+    writer.send(&[b"MSET", b"a", &value, b"b", &value, b"c", b"1", b"d", b"1"]);
+    assert!(server.wait_for_log("There is no space for a write"));
+    std::fs::remove_file(server.dir().join("shard-00.pool")).expect("a pool");
+    admin.send(&[b"SHUTDOWN", b"FORCE"]);
+    assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
+    assert!(server.log().contains("DB saved on disk"), "{}", server.log());
+}

@@ -554,7 +554,9 @@ impl ShardEngine {
     ) -> Result<(), StorageFailed> {
         let mut writing = self.storage.writing.take().expect("a completed write was in flight");
         self.storage.unsynced.add(&writing.ranges);
-        let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !self.draining;
+        // A stop does not wait for space, nor for the locks of a transaction that does.
+        let is_disk_full = matches!(result, Err(libc::ENOSPC | libc::EDQUOT))
+            && !(self.draining || self.shared.snapshots.awaits_final());
         if std::mem::replace(&mut self.storage.is_disk_full, is_disk_full) != is_disk_full {
             self.report_disk_full(is_disk_full);
         }
