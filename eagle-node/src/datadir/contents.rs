@@ -18,6 +18,7 @@ use super::{
     functions, index_definitions,
     pools::{self, on_file, pool_error, pool_file_name},
     run_record::{self, RunRecord},
+    set_version::find_bad_copy,
     snapshot::{dated_snapshots, is_preserved, preserve},
 };
 use crate::{
@@ -189,8 +190,15 @@ fn check_retry(
     let is_meant = config.accept_damage
         || !config.import.snapshot.is_empty()
         || !config.replica.primary.is_empty();
-    let own = ["", RESTORED_DIR, &config.import.aof_dir].map(|name| config.data_dir().join(name));
-    let is_own = |path: &Path| own.iter().any(|folder| path.parent() == Some(folder));
+    let (dir, aof_dir) = (config.data_dir(), config.data_dir().join(&config.import.aof_dir));
+    // While the directory of the AOF remains, it may be a mount point or a link to one.
+    let is_own = |path: &Path| {
+        path.parent().is_some_and(|folder| {
+            folder == dir
+                || folder == dir.join(RESTORED_DIR)
+                || folder == aof_dir && folder.symlink_metadata().is_err()
+        })
+    };
     match plan.as_ref().and_then(ImportPlan::abandoned_file) {
         Some(path) if !(is_meant || is_own(path) || has_peer(config)) => {
             Err(StartError::Pools(format!(
@@ -368,19 +376,6 @@ pub(crate) fn remove_old_definitions(dir: &Path) -> io::Result<()> {
 
 fn definition_files(dir: &Path) -> [PathBuf; 2] {
     [functions::FILE_NAME, index_definitions::FILE_NAME].map(|name| dir.join(name))
-}
-
-/// Describes a state of the pools that only a faulty copy can cause, and no crash.
-pub(super) fn find_bad_copy(files: &[PoolFile]) -> Option<String> {
-    if let Some(file) = files.iter().find(|file| file.bytes() < file.superblock().file_bytes_min) {
-        let (path, expected) = (file.path().display(), file.superblock().file_bytes_min);
-        return Some(format!("'{path}' has only {} of its {expected} bytes", file.bytes()));
-    }
-    let version = |file: &&PoolFile| file.superblock().set_version;
-    let (oldest, newest) = (files.iter().min_by_key(version)?, files.iter().max_by_key(version)?);
-    (version(&newest) - version(&oldest) > 1).then(|| {
-        format!("'{}' is an older copy than '{}'", oldest.path().display(), newest.path().display())
-    })
 }
 
 /// Opens pools read-only, if they were created together and each shard has one.

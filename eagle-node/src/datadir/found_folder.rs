@@ -30,8 +30,6 @@ pub(crate) struct FoundFolder {
     pub(super) facts: Option<RunFacts>,
     pub(super) lock: Option<FileStamp>,
     pub(crate) first_pool: Option<Superblock>,
-    /// The lowest set version of the pools.
-    pub(super) set_version: u64,
     pub(super) pools: Vec<FileStamp>,
     /// Their entry of [`RunFacts::resharded`], if that start has ended before it has stored it.
     pub(super) resharded: Option<(u64, u64)>,
@@ -53,7 +51,6 @@ impl FoundFolder {
             facts: record.as_ref().and_then(|record| record.facts.clone()),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?,
             first_pool: superblocks.first().copied(),
-            set_version: oldest.map_or(0, |pool| pool.set_version),
             pools: stamps(pools)?,
             resharded: None,
             recorded: RunRecord { pools: record.as_ref().and_then(|it| it.pools), facts: None },

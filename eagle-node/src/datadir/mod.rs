@@ -18,6 +18,7 @@ pub(crate) mod run_record;
 pub(crate) mod scrub_file;
 pub(crate) mod search_indexes;
 pub(crate) mod set_aside;
+mod set_version;
 pub(crate) mod shutdown_counts;
 pub(crate) mod snapshot;
 pub(crate) mod status;

@@ -52,7 +52,7 @@ use eagle_shard::{
 };
 
 use super::{
-    backlog_file, checkpoint_file, contents,
+    backlog_file, checkpoint_file,
     found_folder::{self, FoundFolder},
     pool_dirs::{self, PoolDir},
     pool_names::PoolName,
@@ -102,7 +102,7 @@ pub(crate) struct PoolSet {
     /// What this run has recorded.
     pub(super) facts: RunFacts,
     /// The [`Superblock::set_version`] in its record.
-    pub(crate) next_set_version: u64,
+    pub(super) next_set_version: u64,
 }
 
 /// A shard's pool.
@@ -378,23 +378,13 @@ impl PoolSet {
         on_file(&self.dir.join(CREATING_MARKER), file_ops::unlink)?;
         let files = self.existing_pools.iter().map(|(_, path)| open(path));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
-        // Only `accept-damage` gets this far with such pools. From now on they are one set.
-        if contents::find_bad_copy(&files).is_some() {
-            let highest = files.iter().map(|file| file.superblock().set_version).max().unwrap_or(0);
-            write_superblocks(&mut files, highest, |_| 0)?;
-        }
+        self.sync_set_version(&mut files)?;
         files.into_iter().map(|file| Ok(Pool { growth_file: reopen(file.path())?, file })).collect()
     }
 
-    /// Raises [`Superblock::set_version`] by two in both copies, so that no earlier pool fits,
-    /// and records the lengths of the files. All pools must be synced and closed.
-    pub(crate) fn record_clean_shutdown(&self) -> Result<(), StartError> {
-        let files = find_in_dirs(&self.dirs)?.into_iter().map(|(_, path)| open(&path));
-        let mut files = files.collect::<Result<Vec<_>, _>>()?;
-        let lowest = files.iter().map(|file| file.superblock().set_version).min().unwrap_or(0);
-        write_superblocks(&mut files, lowest + 1, |file| file.superblock().file_bytes_min)?;
-        // That has synced their lengths too.
-        (0..2).try_for_each(|_| write_superblocks(&mut files, lowest + 2, PoolFile::bytes))
+    /// Opens the pools that the directories have now.
+    pub(super) fn open_all(&self) -> Result<Vec<PoolFile>, StartError> {
+        find_in_dirs(&self.dirs)?.iter().map(|(_, path)| open(path)).collect()
     }
 
     fn create(
@@ -447,18 +437,6 @@ impl PoolSet {
 
 fn sync_dirs(dirs: &[PathBuf]) -> Result<(), StartError> {
     dirs.iter().try_for_each(|dir| on_file(dir, file_ops::sync_dir))
-}
-
-fn write_superblocks(
-    files: &mut [PoolFile],
-    set_version: u64,
-    bytes_min: fn(&PoolFile) -> u64,
-) -> Result<(), StartError> {
-    files.iter_mut().try_for_each(|file| {
-        let superblock =
-            Superblock { set_version, file_bytes_min: bytes_min(file), ..*file.superblock() };
-        file.write_superblock(&superblock).map_err(|error| pool_error(file.path(), &error))
-    })
 }
 
 /// The pools of an interrupted first start. They are matched by name, because the marker in a copy
@@ -726,7 +704,7 @@ mod tests {
         let (first, second) = (dir.0.join(pool_file_name(0)), dir.0.join(pool_file_name(1)));
         let kept = fs::read(&second).unwrap();
         fs::remove_file(&second).unwrap();
-        let inspect = || contents::preview(&config(&dir.0, PoolMode::File));
+        let inspect = || crate::datadir::contents::preview(&config(&dir.0, PoolMode::File));
         assert!(error_text(inspect()).contains("shard-01.pool' is missing"));
         fs::copy(&first, &second).unwrap();
         assert!(error_text(inspect()).contains("is of shard 0 and not 1"));

@@ -162,8 +162,7 @@ impl PoolSet {
         // Only 0.4.0 reads it, which must not take its note for a current one.
         on_file(&dir.join("eagle.anchor"), file_ops::unlink)?;
         let recorded = found.recorded.pools.filter(|_| !found.last_run.pools.contradicts_record());
-        let next = recorded.filter(|_| found.first_pool.is_some()).map_or(0, |(_, next)| next);
-        self.next_set_version = next.max(found.set_version);
+        self.next_set_version = recorded.zip(found.first_pool).map_or(0, |((_, next), _)| next);
         found.first_pool.iter().for_each(|pool| self.record_pools(pool));
         note_own_snapshot(config);
         Ok(self.facts.id)
@@ -178,6 +177,10 @@ impl PoolSet {
     /// Records that all pools have synced this version, which no copy from before this run has.
     pub(crate) fn record_set_version(&mut self, synced: u64) {
         self.next_set_version = self.next_set_version.max(synced + 1);
+        self.record_facts();
+    }
+
+    fn record_facts(&self) {
         if let Ok(pool) = PoolFile::open_read_only(&self.names[0].path) {
             self.record_pools(pool.superblock());
         }
@@ -197,14 +200,13 @@ impl PoolSet {
             shared.primary_link.has_local_writes() && !config.replica.primary.is_empty();
         let path = self.dir().join(&config.dbfilename);
         let pools = Vec::from_iter((0..).zip(self.names.iter().map(|name| name.path.clone())));
-        let versions = found_folder::superblocks(&pools)?.into_iter().map(|it| it.set_version);
         let snapshot =
             replaced_snapshot(&path).map_or_else(|| on_file(&path, FileStamp::read), Ok)?;
         let is_final = shared.snapshots.in_progress().is_none();
         let snapshot = is_final.then(|| (config.dbfilename.clone(), snapshot));
         let empty_pools = if is_empty { found_folder::stamps(&pools)? } else { Vec::new() };
         self.facts.stop = Some(StopFacts { empty_pools, has_local_writes, snapshot });
-        self.record_set_version(versions.min().unwrap_or(0));
+        self.record_facts();
         Ok(())
     }
 

@@ -38,9 +38,7 @@ use crate::{
     audit::AuditTimer,
     config::PoolMode,
     core::{event::ShutdownMode, idle::IDLE_TICK_US},
-    datadir::{
-        contents, pool_names, pools::PoolSet, run_record, scrub_file::ScrubFileWriter, snapshot,
-    },
+    datadir::{contents, pool_names, run_record, scrub_file::ScrubFileWriter, snapshot},
     discovery::DiscoveryServer,
     file_ops,
     import::{
@@ -551,10 +549,9 @@ impl ServerNode {
         }
     }
 
-    /// The pools, if all cores have exited with their data in them.
-    fn synced_pools(&self) -> Option<&PoolSet> {
-        let is_synced = self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores;
-        self.pools.as_ref().filter(|_| is_synced)
+    /// Whether all cores have exited with their data in their pools.
+    fn are_pools_synced(&self) -> bool {
+        self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
     }
 
     /// Records for the next start how this run has ended.
@@ -566,7 +563,7 @@ impl ServerNode {
             if let Err(error) = file_ops::optional(KnownFiles::read(&config).disown()) {
                 tracing::warn!("The record of written snapshots cannot be updated: {error}");
             }
-        } else if self.synced_pools().is_some()
+        } else if self.are_pools_synced()
             && let Some(pools) = &mut self.pools
         {
             let has_keys = self.handles.shutdown.has_persisted_keys.load(Ordering::Acquire);
@@ -577,11 +574,13 @@ impl ServerNode {
     }
 
     /// Closes the pools, and saves the replication ID and offset, if all data is synced.
-    fn save_replication_state(&self) {
-        let Some(pools) = self.synced_pools() else { return };
+    fn save_replication_state(&mut self) {
+        let (is_synced, integrity) = (self.are_pools_synced(), &self.handles.shared.integrity);
+        let Some(pools) = self.pools.as_mut().filter(|_| is_synced) else { return };
         // First, because the other files record when the pools were modified.
         if let Err(error) = pools.record_clean_shutdown() {
             tracing::warn!("{error}");
+            integrity.has_storage_failed.fetch_or(!integrity.has_unlinked_pool(), Ordering::AcqRel);
         }
         // In a cluster, the recorder keeps a file of how far the pools are written.
         if let Some(recorder) =

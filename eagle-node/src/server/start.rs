@@ -317,13 +317,14 @@ pub(super) fn open_pools(
     if let Some(pool_set) = pool_set {
         functions::recover_change(config)?;
         run_id = pool_set.begin_run(config, &plan, pool_id)?;
-        loading.first_set_version = pool_set.next_set_version;
         let shard = core_config(CoreId(0), config, params, None).shard;
         let layout = (params, &config.colocated_patterns[..]);
         pool_set.reshard_if_needed(&numa_nodes, layout, &shard, config)?;
         let opened = pool_set.open(&numa_nodes, params)?;
-        if new_seed.is_some() {
-            pool_set.record_pools(opened[0].file.superblock());
+        let first = opened[0].file.superblock();
+        match new_seed {
+            Some(_) => pool_set.record_pools(first),
+            None => loading.first_set_version = first.set_version + 1,
         }
         pools = opened.into_iter().map(Some).collect();
     }

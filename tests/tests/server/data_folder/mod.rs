@@ -287,6 +287,24 @@ fn a_crash_between_the_superblocks_of_two_pools_is_harmless() {
 }
 
 #[test]
+fn a_start_raises_a_set_version_that_is_ahead_of_the_record() {
+    // So it is after a crash of a server that has run for ten minutes.
+    let [folder, older] = [new_folder(), new_folder()];
+    stop(start(&folder, &[]));
+    for shard in [0, 1, 0, 1] {
+        let mut pool = open_pool(folder.path(), shard);
+        let set_version = pool.superblock().set_version + 1;
+        pool.write_superblock(&Superblock { set_version, ..*pool.superblock() }).expect("a write");
+    }
+    copy_files(folder.path(), "*.pool", older.path());
+    let server = start(&folder, &[]);
+    assert!(server.wait_for_log("Ready to accept"));
+    drop(server);
+    copy_files(older.path(), "*.pool", folder.path());
+    assert!(try_start(&folder, &[]).is_none());
+}
+
+#[test]
 fn a_pool_that_lacks_data_of_its_checkpoint_fails_the_check() {
     // The pool has no record of its length, and looks sound by itself.
     let (folder, options) = (new_folder(), ["--shards", "1", "--enable-debug-command", "yes"]);

@@ -1,0 +1,73 @@
+//! The steps of [`eagle_pmem::Superblock::set_version`] by which a start recognizes an older pool.
+//!
+//! ```text
+//!   start: all pools get n durably ─▶ recovery syncs n + 1 to both copies ─▶ record
+//!   run:   the cores raise it every ten minutes, without a record
+//!   stop:  n + 1 ─▶ n + 2 to both copies ─▶ record
+//! ```
+//!
+//! A version that is read from a pool may only be in the page cache. So the
+//! [record](super::run_record) only gets a version that this process has synced.
+
+use eagle_pmem::{PoolFile, Superblock};
+
+use super::pools::{PoolSet, on_file, pool_error};
+use crate::os::start_error::StartError;
+
+/// Describes a state of the pools that only a faulty copy can cause, and no crash.
+pub(super) fn find_bad_copy(files: &[PoolFile]) -> Option<String> {
+    if let Some(file) = files.iter().find(|file| file.bytes() < file.superblock().file_bytes_min) {
+        let (path, expected) = (file.path().display(), file.superblock().file_bytes_min);
+        return Some(format!("'{path}' has only {} of its {expected} bytes", file.bytes()));
+    }
+    let oldest = files.iter().min_by_key(|file| version(file))?;
+    let newest = files.iter().max_by_key(|file| version(file))?;
+    (version(newest) - version(oldest) > 1).then(|| {
+        format!("'{}' is an older copy than '{}'", oldest.path().display(), newest.path().display())
+    })
+}
+
+impl PoolSet {
+    /// Gives existing pools one durable version, which their recovery can raise.
+    pub(super) fn sync_set_version(&self, files: &mut [PoolFile]) -> Result<(), StartError> {
+        let highest = files.iter().map(version).max().unwrap_or(0);
+        if find_bad_copy(files).is_some() {
+            // Only `accept-damage` gets this far with such pools. From now on they are one set.
+            write_superblocks(files, highest, |_| 0)?;
+        } else if files.iter().any(|file| version(file) < highest) {
+            write_superblocks(files, highest, |file| file.superblock().file_bytes_min)?;
+        } else if highest >= self.next_set_version {
+            let sync = |file: &PoolFile| on_file(file.path(), |_| file.shared_file().sync_data());
+            files.iter().try_for_each(sync)?;
+        }
+        Ok(())
+    }
+
+    /// Raises the version by two, so that no earlier pool fits, and stores the lengths of the
+    /// files. All pools must be synced and closed.
+    pub(crate) fn record_clean_shutdown(&mut self) -> Result<(), StartError> {
+        let mut files = self.open_all()?;
+        let lowest = files.iter().map(version).min().unwrap_or(0);
+        write_superblocks(&mut files, lowest + 1, |file| file.superblock().file_bytes_min)?;
+        // That has synced their lengths too.
+        (0..2).try_for_each(|_| write_superblocks(&mut files, lowest + 2, PoolFile::bytes))?;
+        self.next_set_version = lowest + 3;
+        Ok(())
+    }
+}
+
+fn version(file: &PoolFile) -> u64 {
+    file.superblock().set_version
+}
+
+fn write_superblocks(
+    files: &mut [PoolFile],
+    set_version: u64,
+    bytes_min: fn(&PoolFile) -> u64,
+) -> Result<(), StartError> {
+    files.iter_mut().try_for_each(|file| {
+        let superblock =
+            Superblock { set_version, file_bytes_min: bytes_min(file), ..*file.superblock() };
+        file.write_superblock(&superblock).map_err(|error| pool_error(file.path(), &error))
+    })
+}
