@@ -154,6 +154,10 @@ impl RoundHistory {
         if !replies::refusal(refused).is_some_and(|permit| self.permits.contains(&permit)) {
             return Err(format!("a refusal without a cause: {}\n{record}", replies::show(refused)));
         }
+        // A flush that cannot store the definitions has removed the keys (`damage.md`).
+        if record.operation.cell.is_none() && replies::show(refused).contains("definitions of") {
+            return Ok(Some(OperationRecord { result: None, ..record }));
+        }
         let executed = record.operation.commands.iter().zip(replies::parts(result));
         let executed = executed.filter(|(_, reply)| !matches!(reply, RespValue::Error(_)));
         let (commands, results): (Vec<_>, Vec<_>) =
