@@ -71,9 +71,6 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     if !no_save && core.has_busy_scripts() {
         return Err(Error::Message(core.busy_script_message()));
     }
-    if save && !force && core.engine.has_storage_failed() {
-        return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
-    }
     let (integrity, needs_rescue) =
         (&core.shared().integrity, core.shared().needs_rescue_snapshot());
     integrity.is_stop_forced.store(force, Ordering::Release);
@@ -84,13 +81,12 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     let wants_snapshot =
         (save || !no_save && saves_by_default) && !core.shared().loading.is_loading();
     // After a disk error, only a rescue can succeed.
-    let is_full = integrity.has_full_pool() && !needs_rescue;
-    let would_fail = is_full || core.engine.has_storage_failed() && !needs_rescue;
-    if wants_snapshot && is_full && !force {
-        tracing::warn!("A pool is full. The last snapshot failed, so the server keeps running.");
+    let would_fail = !needs_rescue && !integrity.can_save();
+    if wants_snapshot && would_fail && !force {
+        tracing::warn!("A pool is full or has failed. The server cannot save, and keeps running.");
         return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
     }
-    if wants_snapshot && !(force && would_fail) {
+    if wants_snapshot && !would_fail {
         // All shards take a snapshot, and then the node shuts down.
         return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
     }

@@ -349,8 +349,7 @@ impl ServerNode {
             self.check_pool_names();
             shared.needs_rescue_snapshot()
         };
-        // After a disk error, only a rescue can succeed.
-        let can_save = || self.check_storage().is_ok() && !shared.integrity.has_full_pool();
+        let can_save = || shared.integrity.can_save();
         match event {
             MainEvent::Signal => {
                 needs_rescue()

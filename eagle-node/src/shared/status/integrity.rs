@@ -47,10 +47,11 @@ impl NodeIntegrity {
         self.is_pool_unlinked.load(Ordering::Acquire)
     }
 
-    /// Whether a snapshot cannot succeed until the disk has space. It would wait for the locks of
-    /// transactions that cannot commit.
-    pub(crate) fn has_full_pool(&self) -> bool {
-        self.full_pools.load(Ordering::Acquire) > 0
+    /// Whether a snapshot other than a rescue can succeed. With a full pool, it would wait for the
+    /// locks of transactions that cannot commit.
+    pub(crate) fn can_save(&self) -> bool {
+        !self.has_storage_failed.load(Ordering::Acquire)
+            && self.full_pools.load(Ordering::Acquire) == 0
     }
 
     /// Records the change of a shard's state.
