@@ -148,7 +148,7 @@ impl SnapshotState {
 
     /// Aborts the snapshot with this number, so that it ends without a file.
     pub fn abort(&self, number: u64) {
-        self.aborted.store(number, Ordering::Release);
+        self.aborted.fetch_max(number, Ordering::AcqRel);
     }
 
     /// Whether the snapshot with this number was aborted.

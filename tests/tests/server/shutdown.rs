@@ -402,3 +402,21 @@ fn deleted_pools_are_saved_although_a_transaction_waits_for_space() {
     assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
     assert!(server.log().contains("DB saved on disk"), "{}", server.log());
 }
+
+#[test]
+fn a_shutdown_replaces_a_snapshot_that_waits_for_locks() {
+    // The cut of the first snapshot may then come after that of the last one.
+    let script =
+        "for i = 1, 3e7 do end for _, key in ipairs(KEYS) do redis.call('SET', key, 1) end";
+    for _ in 0..4 {
+        let mut server = ServerProcess::eagledb(&["--shards", "4", "--save", "3600 1"]);
+        let mut clients = [(); 3].map(|()| RawClient::connect(server.address()));
+        let lines = [&["EVAL", script, "4", "a", "b", "c", "d"][..], &["BGSAVE"], &["SHUTDOWN"]];
+        for (client, line) in clients.iter_mut().zip(lines) {
+            client.call(&["CONFIG", "SET", "busy-reply-threshold", "600000"]);
+            client.send(&Vec::from_iter(line.iter().map(|word| word.as_bytes())));
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
+    }
+}

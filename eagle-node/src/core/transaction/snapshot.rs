@@ -185,11 +185,21 @@ impl Core {
         pending_snapshot: PendingSnapshot,
         reply: &[u8],
     ) -> Option<FanOut> {
+        let PendingSnapshot { number, after } = pending_snapshot;
+        let has_failed = fan_out.failure.is_some() || reply.first() == Some(&b'-');
         if reply.starts_with(b"-BUSY") {
-            self.shared.snapshots.cancel_before_cut();
-        } else if fan_out.failure.is_some() || reply.first() == Some(&b'-') {
-            self.shared.snapshots.abort(pending_snapshot.number);
-        } else if pending_snapshot.after != AfterSnapshot::NoAction {
+            if self.shared.snapshots.in_progress() == Some(number) {
+                self.shared.snapshots.cancel_before_cut();
+            }
+            return Some(fan_out);
+        }
+        if has_failed {
+            self.shared.snapshots.abort(number);
+        }
+        // A shutdown may be forced, and ends its pause of writes if it is not.
+        if matches!(after, AfterSnapshot::ShutDown { .. })
+            || after == AfterSnapshot::Reply && !has_failed
+        {
             let fan_out = FanOut { kind: FanOutKind::AwaitSnapshot(pending_snapshot), ..fan_out };
             let index = self.ongoing.fan_outs.insert(fan_out) as u32;
             self.ongoing.parked.add_command(WakeOn::SnapshotEnds, index);

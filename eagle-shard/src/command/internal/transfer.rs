@@ -101,8 +101,11 @@ pub static START_SNAPSHOT: CommandSpec = CommandSpec {
 };
 
 fn cut(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let number = args::integer(call.arg(1)?)?;
-    shard.start_snapshot(number.unsigned_abs());
+    let number = args::integer(call.arg(1)?)?.unsigned_abs();
+    // A snapshot that was aborted while it waited for locks may get them after its successor.
+    if number >= shard.snapshot_number {
+        shard.start_snapshot(number);
+    }
     call.reply.simple("Background saving started");
     Ok(())
 }
