@@ -190,15 +190,11 @@ fn check_retry(
     let is_meant = config.accept_damage
         || !config.import.snapshot.is_empty()
         || !config.replica.primary.is_empty();
-    let (dir, aof_dir) = (config.data_dir(), config.data_dir().join(&config.import.aof_dir));
-    // While the directory of the AOF remains, it may be a mount point or a link to one.
-    let is_own = |path: &Path| {
-        path.parent().is_some_and(|folder| {
-            folder == dir
-                || folder == dir.join(RESTORED_DIR)
-                || folder == aof_dir && folder.symlink_metadata().is_err()
-        })
-    };
+    let own = [RESTORED_DIR, &config.import.aof_dir].map(|name| config.data_dir().join(name));
+    // While a directory remains, it may be a mount point or a link to one.
+    let is_removed = |dir: &Path| own.iter().any(|it| it == dir) && dir.symlink_metadata().is_err();
+    let is_own =
+        |path: &Path| path.parent().is_some_and(|dir| dir == config.data_dir() || is_removed(dir));
     match plan.as_ref().and_then(ImportPlan::abandoned_file) {
         Some(path) if !(is_meant || is_own(path) || has_peer(config)) => {
             Err(StartError::Pools(format!(

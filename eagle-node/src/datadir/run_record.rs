@@ -161,8 +161,12 @@ impl PoolSet {
         };
         // Only 0.4.0 reads it, which must not take its note for a current one.
         on_file(&dir.join("eagle.anchor"), file_ops::unlink)?;
-        let recorded = found.recorded.pools.filter(|_| !found.last_run.pools.contradicts_record());
-        self.next_set_version = recorded.zip(found.first_pool).map_or(0, |((_, next), _)| next);
+        // Older pools that the operator accepts are raised above the record.
+        let origin = found.last_run.pools;
+        let keeps_version =
+            !origin.contradicts_record() || origin == PoolOrigin::Replaced && config.accept_damage;
+        let recorded = found.recorded.pools.zip(found.first_pool).filter(|_| keeps_version);
+        self.next_set_version = recorded.map_or(0, |((_, next), _)| next);
         found.first_pool.iter().for_each(|pool| self.record_pools(pool));
         note_own_snapshot(config);
         Ok(self.facts.id)

@@ -11,8 +11,12 @@
 
 use eagle_pmem::{PoolFile, Superblock};
 
-use super::pools::{PoolSet, on_file, pool_error};
+use super::pools::{PoolSet, pool_error};
 use crate::os::start_error::StartError;
+
+/// More than a run takes in twenty years. Older pools that are accepted skip so many versions, so
+/// that the pools which they replace are older from then on.
+const UNRECORDED_STEPS_MAX: u64 = 1 << 21;
 
 /// Describes a state of the pools that only a faulty copy can cause, and no crash.
 pub(super) fn find_bad_copy(files: &[PoolFile]) -> Option<String> {
@@ -31,14 +35,16 @@ impl PoolSet {
     /// Gives existing pools one durable version, which their recovery can raise.
     pub(super) fn sync_set_version(&self, files: &mut [PoolFile]) -> Result<(), StartError> {
         let highest = files.iter().map(version).max().unwrap_or(0);
+        let is_older = highest + 1 < self.next_set_version;
+        let wanted = if is_older { self.next_set_version + UNRECORDED_STEPS_MAX } else { highest };
         if find_bad_copy(files).is_some() {
             // Only `accept-damage` gets this far with such pools. From now on they are one set.
-            write_superblocks(files, highest, |_| 0)?;
-        } else if files.iter().any(|file| version(file) < highest) {
-            write_superblocks(files, highest, |file| file.superblock().file_bytes_min)?;
-        } else if highest >= self.next_set_version {
-            let sync = |file: &PoolFile| on_file(file.path(), |_| file.shared_file().sync_data());
-            files.iter().try_for_each(sync)?;
+            write_superblocks(files, wanted, |_| 0)?;
+        } else if wanted >= self.next_set_version.max(1)
+            || files.iter().any(|it| version(it) < wanted)
+        {
+            // A sync alone could follow a failed one, which has left the page clean.
+            write_superblocks(files, wanted, |file| file.superblock().file_bytes_min)?;
         }
         Ok(())
     }

@@ -189,6 +189,10 @@ fn older_pools_are_refused_after_a_crash_and_take_no_newer_stage() {
         assert_eq!(call(&start(&folder, options), "DBSIZE"), keys);
     }
     assert_eq!(files_in(folder.path(), "-unloaded-").len(), 2);
+    // The pools that were replaced lack the writes since then.
+    stop(start(&folder, &[]));
+    shell(away.path(), r#"mv *.pool "$0""#, folder.path());
+    assert!(try_start(&folder, &[]).is_none());
 }
 
 #[test]
