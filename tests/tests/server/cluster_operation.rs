@@ -204,7 +204,7 @@ fn data_files(dir: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file").path());
     let is_data = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        name.starts_with("shard-") || name == "eagle.group"
+        name.starts_with("shard-") || name == "eagle.group" || name == "eagle.pools"
     };
     files.filter(is_data).collect()
 }
