@@ -117,6 +117,8 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
     ("forced-failover", WITH_FAILOVER, 70),
     // The model.
     ("redis", ALL, 20),
+    // Further rules.
+    ("sequences", UNSHARDED, 35),
 ];
 
 /// Faults of the server that are not fixed yet, by the ingredients that show them. A world that has
@@ -130,7 +132,7 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ("scripts message-order", "so they do on one shard, if the script yields"),
     ("opaque-scripts message-order", "the same"),
     ("functions message-order", "the same"),
-    ("shards compaction-rules", "a linked series gets TRYAGAIN, on a replica even for good"),
+    ("shards compaction-rules", "a linked series gets TRYAGAIN"),
     ("redis subscribers", "some commands publish other events than in Redis"),
     ("redis idempotent-adds", "a stream keeps expired producers"),
     ("cluster idempotent-adds", "a migration forgets producers"),
@@ -194,6 +196,11 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("role-swap replica-defaults", "the model has the defaults of the first primary"),
     ("backup detached-replica", "its writes would enter the backup"),
     ("key-migration undeclared-keys", "as in Redis, a script fails at a key that has moved"),
+    ("previous-release sequences", "0.4.0 has no order across shards"),
+    ("two-databases sequences", "SWAPDB brings back earlier values"),
+    ("durable-clients sequences", "their writes would not be synced"),
+    ("subscribers sequences", "a listener reads only at the end of a round"),
+    ("tracking sequences", "the same"),
     ("redis users", "it prints some key patterns in a form that cannot be read again"),
     ("redis shuffled-options", "Redis accepts other orders"),
 ];

@@ -87,7 +87,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
     subject(
         "search",
         ALL,
-        "indexes",
+        "indexes sequences",
         "documents expiry short-lives flushes exec compaction checkpoint-bytes restart kill cold \
          kill-at-mark clock-step slot-migration failover replica-kill memory-limit snapshot",
     ),
@@ -102,7 +102,7 @@ pub(crate) const SUBJECTS: &[WorldSubject] = &[
     subject(
         "syncs",
         SINGLE | REPLICAS,
-        "unsynced-power-loss folder-copy",
+        "unsynced-power-loss folder-copy sequences",
         "save-before-power-loss hung-disk bad-byte exec scripts large-values flushes compaction \
          checkpoint-bytes background-save disk-error slow-disk kill restart small-sizes",
     ),

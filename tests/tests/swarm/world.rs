@@ -1,6 +1,13 @@
 //! Runs one world: rounds of faults under load, an audit after each, and then the oracle.
 
-use std::{collections::BTreeSet, fs, path::Path, sync::mpsc, thread};
+use std::{
+    collections::BTreeSet,
+    fs,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    path::Path,
+    sync::{atomic::Ordering, mpsc},
+    thread,
+};
 
 use eagle_tests::wait::TIMEOUT;
 
@@ -11,6 +18,7 @@ use crate::{
     deployment::{KnownNames, NODES_MAX, SKEW_MS_MAX, WorldServers},
     directives,
     events::{
+        access::ACCESS_EVENTS,
         faults::{self, EventOverlap, KILL_ALL, RoundEvent},
         folders,
     },
@@ -22,7 +30,9 @@ use crate::{
         keyspaces,
         model::ModelServer,
         replies::PermittedFailure,
-        search, settings,
+        search,
+        sequences::WriteSequences,
+        settings,
         subscribers::{ChannelSubscriber, TrackingClient},
     },
     recipe::{REPLICAS, SINGLE, WorldRecipe, all_events},
@@ -236,7 +246,7 @@ impl RunningWorld<'_> {
         let cells = live.iter().map(|id| &self.workload.cells[*id]);
         let tracker =
             self.recipe.has("tracking").then(|| TrackingClient::connect(primary, mode, cells));
-        self.run_events(events, &live)?;
+        self.run_beside_sequences(events, &live)?;
         self.workload.finish()?;
         if self.recipe.has("short-lives") {
             let cells = self.workload.live_cells(number + 1).into_iter();
@@ -261,6 +271,31 @@ impl RunningWorld<'_> {
     /// Whether an operation of this round concerns all cells.
     fn has_flushed(&self) -> bool {
         self.workload.records.iter().any(|record| record.operation.cell.is_none())
+    }
+
+    /// Runs the events, in some rounds with [`WriteSequences`]. Damage may revert single keys, and
+    /// what operators do to folders and users expects no further writer.
+    fn run_beside_sequences(&mut self, events: &[&RoundEvent], live: &[usize]) -> RuleResult {
+        let others = || folders::FOLDER_EVENTS.iter().chain(ACCESS_EVENTS);
+        if !self.recipe.has("sequences")
+            || self.deployment.round.permits.contains(&PermittedFailure::Damage)
+            || events.iter().any(|event| others().any(|other| other.name == event.name))
+        {
+            return self.run_events(events, live);
+        }
+        let ports = self.deployment.hosts.iter().map(|host| host.node.port).collect();
+        let sequences = &WriteSequences::new(ports, self.rounds.len());
+        let [first, second] = [(); 2].map(|()| self.deployment.rng.fork());
+        let wrong = thread::scope(|scope| {
+            scope.spawn(move || sequences.write(first));
+            let reader = scope.spawn(move || sequences.read(second));
+            // The scope waits for them also after a panic.
+            let result = catch_unwind(AssertUnwindSafe(|| self.run_events(events, live)));
+            sequences.is_over.store(true, Ordering::Relaxed);
+            let result = result.unwrap_or_else(|panic| resume_unwind(panic));
+            result.map(|()| reader.join().expect("no reader panics"))
+        })?;
+        sequences.judge(wrong)
     }
 
     /// Runs the clients beside the events, and until all nodes are ready again.
