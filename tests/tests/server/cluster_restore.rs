@@ -166,7 +166,8 @@ fn an_older_pool_of_one_shard_is_noticed_until_an_operator_accepts_it() {
     write_keys(&cluster, 1, "key");
     kill_last_in_sync(&mut cluster, 1);
     let dir = cluster.nodes[1].process.dir_handle();
-    remove_files(dir.path(), "shard-01.stage");
+    // With its record, the start would stop.
+    ["shard-01.stage", "eagle.pools"].iter().for_each(|name| remove_files(dir.path(), name));
     copy_files(backup.path(), dir.path(), "shard-01.");
     start_stale(&mut cluster, 1);
     assert!(cluster.nodes[1].process.wait_for_log("The pool of shard 1 lacks writes"));
