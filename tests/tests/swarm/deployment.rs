@@ -391,7 +391,7 @@ impl<'a> WorldServers<'a> {
         let (recipe, shards) = (self.recipe, &mut self.hosts[index].shards);
         if *shards == 0 || recipe.has("changing-shards") && !self.keeps_shards {
             *shards =
-                if recipe.has("shards") { [1, 2, 3, 4, 4, 5][self.rng.usize(..6)] } else { 1 };
+                if recipe.has("shards") { [1, 2, 3, 4, 4, 5, 8][self.rng.usize(..7)] } else { 1 };
         }
         let mut drawn = self.draw_directives(index);
         if self.recipe.has("replica-defaults") && self.hosts[index].follows.is_some() {
