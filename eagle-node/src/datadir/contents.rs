@@ -76,7 +76,7 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
         )));
     }
     let (files, mut warnings) = (open_complete_set(&pools::find(config)?)?, Vec::new());
-    if let Some(problem) = find_bad_copy(&files) {
+    if let Some(problem) = find_bad_copy(&files, found.recorded.pools.map_or(0, |it| it.1)) {
         if !config.accept_damage {
             return Err(StartError::Pools(format!(
                 "{problem}: restore all pools from one backup, or use them as they are with \

@@ -32,6 +32,12 @@ impl PoolName {
         Self { path: pool.path().to_owned(), file: pool.shared_file() }
     }
 
+    /// Whether another open file is this pool.
+    pub(super) fn is_same(&self, other: &PoolFile) -> bool {
+        let id = |file: &File| file.metadata().ok().map(|it| (it.dev(), it.ino()));
+        id(&self.file) == id(&other.shared_file())
+    }
+
     pub(crate) fn is_unlinked(&self) -> io::Result<bool> {
         self.is_missing_at(&self.path)
     }

@@ -161,11 +161,9 @@ impl PoolSet {
         };
         // Only 0.4.0 reads it, which must not take its note for a current one.
         on_file(&dir.join("eagle.anchor"), file_ops::unlink)?;
-        // Older pools that the operator accepts are raised above the record.
-        let origin = found.last_run.pools;
-        let keeps_version =
-            !origin.contradicts_record() || origin == PoolOrigin::Replaced && config.accept_damage;
-        let recorded = found.recorded.pools.zip(found.first_pool).filter(|_| keeps_version);
+        // Older pools are raised above the record.
+        let is_own = found.last_run.pools != PoolOrigin::Foreign;
+        let recorded = found.recorded.pools.zip(found.first_pool).filter(|_| is_own);
         self.next_set_version = recorded.map_or(0, |((_, next), _)| next);
         found.first_pool.iter().for_each(|pool| self.record_pools(pool));
         note_own_snapshot(config);

@@ -18,14 +18,17 @@ use crate::os::start_error::StartError;
 /// that the pools which they replace are older from then on.
 const UNRECORDED_STEPS_MAX: u64 = 1 << 21;
 
-/// Describes a state of the pools that only a faulty copy can cause, and no crash.
-pub(super) fn find_bad_copy(files: &[PoolFile]) -> Option<String> {
+/// Describes a state of the pools that only a faulty copy can cause, and no crash. `next` is the
+/// version in the record.
+pub(super) fn find_bad_copy(files: &[PoolFile], next: u64) -> Option<String> {
     if let Some(file) = files.iter().find(|file| file.bytes() < file.superblock().file_bytes_min) {
         let (path, expected) = (file.path().display(), file.superblock().file_bytes_min);
         return Some(format!("'{path}' has only {} of its {expected} bytes", file.bytes()));
     }
-    let oldest = files.iter().min_by_key(|file| version(file))?;
-    let newest = files.iter().max_by_key(|file| version(file))?;
+    // A start may have ended while it raised older pools.
+    let others = files.iter().filter(|file| version(file) != next + UNRECORDED_STEPS_MAX);
+    let oldest = others.clone().min_by_key(|file| version(file))?;
+    let newest = others.max_by_key(|file| version(file))?;
     (version(newest) - version(oldest) > 1).then(|| {
         format!("'{}' is an older copy than '{}'", oldest.path().display(), newest.path().display())
     })
@@ -37,7 +40,7 @@ impl PoolSet {
         let highest = files.iter().map(version).max().unwrap_or(0);
         let is_older = highest + 1 < self.next_set_version;
         let wanted = if is_older { self.next_set_version + UNRECORDED_STEPS_MAX } else { highest };
-        if find_bad_copy(files).is_some() {
+        if find_bad_copy(files, self.next_set_version).is_some() {
             // Only `accept-damage` gets this far with such pools. From now on they are one set.
             write_superblocks(files, wanted, |_| 0)?;
         } else if wanted >= self.next_set_version.max(1)
@@ -53,6 +56,11 @@ impl PoolSet {
     /// files. All pools must be synced and closed.
     pub(crate) fn record_clean_shutdown(&mut self) -> Result<(), StartError> {
         let mut files = self.open_all()?;
+        let is_own = |file: &PoolFile| self.names.iter().any(|name| name.is_same(file));
+        if files.len() != self.names.len() || !files.iter().all(is_own) {
+            // Some were moved or replaced since the cores have checked them.
+            return Ok(());
+        }
         let lowest = files.iter().map(version).min().unwrap_or(0);
         write_superblocks(&mut files, lowest + 1, |file| file.superblock().file_bytes_min)?;
         // That has synced their lengths too.

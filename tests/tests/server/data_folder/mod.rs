@@ -196,6 +196,22 @@ fn older_pools_are_refused_after_a_crash_and_take_no_newer_stage() {
 }
 
 #[test]
+fn the_pools_that_a_replica_has_replaced_by_older_ones_are_refused() {
+    // They lack what it has written since, also as a primary.
+    let [folder, older, away] = [new_folder(), new_folder(), new_folder()];
+    stop(start(&folder, &[]));
+    copy_files(folder.path(), "*.pool", older.path());
+    (0..2).for_each(|_| stop(start(&folder, &[])));
+    copy_files(folder.path(), "*.pool", away.path());
+    copy_files(older.path(), "*.pool", folder.path());
+    let replica = start(&folder, &["--replicaof", "127.0.0.1 1"]);
+    assert_eq!(call(&replica, "REPLICAOF NO ONE"), "OK");
+    stop(replica);
+    copy_files(away.path(), "*.pool", folder.path());
+    assert!(try_start(&folder, &[]).is_none());
+}
+
+#[test]
 fn a_start_gives_both_superblocks_of_each_pool_its_version() {
     // So a bad bit in one loses nothing after a crash, and any single older pool is refused.
     let [folder, older] = [new_folder(), new_folder()];
