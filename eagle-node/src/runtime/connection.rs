@@ -369,6 +369,17 @@ impl ConnectionTable {
         self.release_if_finished(conn);
     }
 
+    /// The same, but the client notices nothing until the returned socket is dropped.
+    pub(super) fn close_later(&mut self, conn: ConnId) -> Option<OwnedFd> {
+        self.revoke_direct_io(conn);
+        let connection = self.get(conn).filter(|connection| !connection.closing)?;
+        let socket = connection.socket.try_clone().ok()?;
+        connection.closing = true;
+        let _ = SockRef::from(&socket).shutdown(Shutdown::Read);
+        self.release_if_finished(conn);
+        Some(socket)
+    }
+
     /// Called after a completion of a closing connection. If that was the last one, the connection
     /// is released.
     pub(super) fn release_if_finished(&mut self, conn: ConnId) {

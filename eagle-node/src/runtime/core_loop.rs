@@ -614,7 +614,13 @@ impl CoreLoop {
     fn perform_rare_actions(&mut self, now: TurnTime) {
         let mut actions = mem::take(&mut self.actions);
         actions.move_in.drain(..).for_each(|(conn, socket)| self.move_in(conn, socket));
-        actions.close.drain(..).for_each(|conn| self.connections.close(conn));
+        for conn in actions.close.drain(..) {
+            if self.core.is_closed_at_exit(conn) {
+                let requesters = &mut self.handles.shutdown.requesters.lock();
+                requesters.iter_mut().for_each(|it| it.extend(self.connections.close_later(conn)));
+            }
+            self.connections.close(conn);
+        }
         actions.lingering_close.drain(..).for_each(|conn| self.start_lingering(conn, now));
         actions.pause_reading.drain(..).for_each(|conn| self.pause_input(conn));
         actions.resume_reading.drain(..).for_each(|conn| self.resume_input(conn));

@@ -135,10 +135,7 @@ impl ServerNode {
             let event = self.next_event(self.wait_limit(&progress), &mut monitor);
             was_stopping |= matches!(event, Ok(MainEvent::Signal));
             match event {
-                Ok(MainEvent::Signal | MainEvent::Shutdown(ShutdownMode::Orderly))
-                    if progress.deadline.is_none()
-                        && self.handles.shared.snapshots.awaits_final() =>
-                {
+                Ok(event) if progress.deadline.is_none() && self.awaits_final_snapshot(&event) => {
                     tracing::info!(
                         "The last snapshot is being written. The server stops after it."
                     );
@@ -177,6 +174,7 @@ impl ServerNode {
             let is_stopping = self.is_stopping(&progress);
             if std::mem::replace(&mut was_stopping, is_stopping) && !is_stopping {
                 signal::on_shutdown_cancelled();
+                self.handles.shutdown.requesters.lock().iter_mut().for_each(|it| it.clear());
             }
             if !self.advance_shutdown(&mut progress, exited_cores) {
                 break;
@@ -207,6 +205,21 @@ impl ServerNode {
             return false;
         }
         true
+    }
+
+    /// Whether an event requests a shutdown that the final snapshot of an earlier one will bring.
+    /// `NOSAVE` and `FORCE` do not wait for one that a script or the disk prevents.
+    fn awaits_final_snapshot(&self, event: &MainEvent) -> bool {
+        let (shared, integrity) = (&self.handles.shared, &self.handles.shared.integrity);
+        let flags = [&integrity.may_stop_unsaved, &integrity.is_stop_forced];
+        let may_wait = match event {
+            MainEvent::Shutdown(ShutdownMode::Orderly) => {
+                !flags.iter().any(|flag| flag.load(Ordering::Acquire))
+                    || integrity.can_save() && shared.count_busy_scripts() == 0
+            }
+            event => matches!(event, MainEvent::Signal),
+        };
+        may_wait && shared.snapshots.awaits_final()
     }
 
     fn is_stopping(&self, progress: &ShutdownProgress) -> bool {

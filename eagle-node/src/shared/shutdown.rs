@@ -1,7 +1,10 @@
 //! The state by which the cores pause writes and drain together: for a shutdown, a *handover*
 //! (`CLUSTER FAILOVER`, or a primary's shutdown in a cluster), `FAILOVER` or `CLIENT PAUSE`.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::{
+    os::fd::OwnedFd,
+    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +74,8 @@ pub(crate) struct ShutdownState {
     pub(crate) has_persisted_keys: AtomicBool,
     /// Times that a core was stuck and was woken (`server::watchdog`).
     pub(crate) stuck_core_wakeups: AtomicU64,
+    /// The sockets of the clients that have sent `SHUTDOWN`, until it has ended or failed.
+    pub(crate) requesters: std::sync::Mutex<Vec<OwnedFd>>,
 }
 
 /// The node's `CLIENT PAUSE`: its end in monotonic microseconds, and in the lowest bit whether it

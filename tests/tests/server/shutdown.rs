@@ -420,3 +420,32 @@ fn a_shutdown_replaces_a_snapshot_that_waits_for_locks() {
         assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
     }
 }
+
+#[test]
+fn the_client_of_shutdown_is_closed_once_the_folder_is_final() {
+    // A script may copy the folder next.
+    for save in ["", "3600 1"] {
+        let server = ServerProcess::eagledb(&["--shards", "4", "--pool", "file", "--save", save]);
+        let mut client = RawClient::connect(server.address());
+        client.call_when_ready(&["SET", "key", "value"]);
+        client.send(&[b"SHUTDOWN"]);
+        assert!(client.reply().is_err());
+        let record = std::fs::read_to_string(server.dir().join("eagle.pools")).expect("a record");
+        assert!(record.contains("has_local_writes"), "{record}");
+    }
+}
+
+#[test]
+fn nosave_ends_a_stop_whose_snapshot_waits_for_a_script() {
+    // The script has written, so it cannot be killed.
+    let options = ["--shards", "2", "--save", "3600 1", "--busy-reply-threshold", "50"];
+    let mut server = ServerProcess::eagledb(&options);
+    let [mut admin, mut writer] = [(); 2].map(|()| RawClient::connect(server.address()));
+    writer.call_when_ready(&["SET", "key", "value"]);
+    writer.send(&[b"EVAL", b"redis.call('SET', 'key', 1) while true do end", b"1", b"key"]);
+    while !matches!(admin.call(&["GET", "key"]), RespValue::Error(_)) {}
+    server.signal("TERM");
+    assert!(server.wait_for_log("Writing a last snapshot"));
+    admin.send(&[b"SHUTDOWN", b"NOSAVE"]);
+    assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
+}

@@ -40,7 +40,7 @@ use crate::{
         transaction::fan_out::FanOutKind,
     },
     engine::request::RequestMeta,
-    origin::TurnTime,
+    origin::{ConnId, TurnTime},
     shared::heartbeat::ServiceFault,
     table,
 };
@@ -314,7 +314,19 @@ impl Core {
             self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
         } else {
             session.close_after_replies();
+            self.close_at_exit(session.conn);
         }
+    }
+
+    /// Lets a client that is being closed see that only when the data folder is final, because a
+    /// script may copy it next.
+    pub(crate) fn close_at_exit(&mut self, conn: ConnId) {
+        self.ongoing.pause.shutdown_requesters.push(conn);
+    }
+
+    /// Whether that applies to a client.
+    pub(crate) fn is_closed_at_exit(&self, conn: ConnId) -> bool {
+        self.ongoing.pause.shutdown_requesters.contains(&conn)
     }
 
     /// Completes pending `SHUTDOWN` commands, when the node shuts down or the shutdown is aborted.
@@ -324,6 +336,7 @@ impl Core {
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
             if is_shutting_down {
                 self.kill_client(fan_out.conn, false);
+                self.close_at_exit(fan_out.conn);
             } else {
                 let line = b"-ERR Errors trying to SHUTDOWN. Check logs.\r\n";
                 self.end_fan_out(&fan_out, line.to_vec());

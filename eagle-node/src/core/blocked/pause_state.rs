@@ -2,7 +2,10 @@
 
 use eagle_shard::spec::{ChannelArgs, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec};
 
-use crate::{core::rpc::link::ReportRequest, origin::TurnTime};
+use crate::{
+    core::rpc::link::ReportRequest,
+    origin::{ConnId, TurnTime},
+};
 
 /// How long a transaction that holds locks waits for quiescence, in microseconds. Writes that wait
 /// for those locks can only finish after it.
@@ -49,6 +52,8 @@ pub struct PauseState {
     pub(super) is_counted_quiescent: bool,
     /// The node is shutting down. Paused writes will never be executed.
     pub(super) is_shutting_down: bool,
+    /// The clients whose `SHUTDOWN` has succeeded.
+    pub(super) shutdown_requesters: Vec<ConnId>,
     /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
     pub(super) replica_wait_since_us: Option<u64>,
 }

@@ -341,6 +341,7 @@ impl Core {
                     self.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
                 }
                 self.kill_client(fan_out.conn, true);
+                self.close_at_exit(fan_out.conn);
                 self.begin_shutdown(mode);
             }
             (true, _) => writer.ok(),
