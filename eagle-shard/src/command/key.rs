@@ -275,7 +275,7 @@ fn rename(shard: &mut Shard, call: &mut Call<'_>, scope: &mut LinkScope<'_>) -> 
         if let Some(relations) = relations {
             scope.is_dry_run = true;
             (relations.relink.run)(shard, call, scope)?;
-            scope.is_dry_run = false;
+            (scope.is_dry_run, scope.updates) = (false, Vec::new());
             shard.log.begin_unbounded_group();
         }
         let mut result = shard.move_key((db, key), found, (db, new));

@@ -82,6 +82,7 @@ fn time_class_agrees_with_complexity() {
         &internal::linked::SUMMARIZE,
         &internal::linked::WRITE_WITH_LINKS,
         &internal::linked::READ_WITH_LINKS,
+        &internal::linked::PREPARE_UPDATES,
         &internal::linked::UPDATE_LINKED,
     ];
     let steps =

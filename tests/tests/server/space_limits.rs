@@ -79,6 +79,22 @@ fn a_write_of_known_size_is_refused_without_a_restart() {
 }
 
 #[test]
+fn samples_are_refused_if_their_rules_would_outgrow_other_shards() {
+    // Each sample closes a bucket of 20 rules. A limit on file sizes stands in for the disk.
+    let server = ServerProcess::eagledb(&["--shards", "4"]);
+    let limit = Rlimit { current: Some(16 << 20), maximum: Some(16 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    let mut client = connect(&server);
+    let rules = (0..20).flat_map(|nth| {
+        [format!("TS.CREATE {nth}"), format!("TS.CREATERULE s {nth} AGGREGATION sum 10")]
+    });
+    assert_eq!(run_lines(&mut client, ["TS.CREATE s".into()].into_iter().chain(rules)), "OK");
+    let samples = String::from_iter((1..20_000).map(|nth| format!(" s {nth}0 {nth}.1")));
+    assert!(run_lines(&mut client, [format!("TS.MADD{samples}")].into_iter()).contains("OOM"));
+    assert_eq!(client.text("TS.ADD s 1 1"), "1");
+}
+
+#[test]
 #[ignore = "long: needs the right to mount a tmpfs"]
 fn only_certain_copies_make_a_transaction_too_large() {
     // The disk cannot hold 100 copies of `all`. A `#` becomes the number of the repetition.

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `#summary key` | what other shards need to know about the key |
 //! | `#linked keys key... dry count argument... [key summary]...` | `[reply, wanted, updates]` |
+//! | `#prepare-updates key bytes` | OK, if the shard of the key has that much space |
 //! | `#update key change` | OK |
 //!
 //! `#linked` gets its shard's keys, whether it is a dry run, the command, and the keys of other
@@ -62,6 +63,18 @@ pub static READ_WITH_LINKS: CommandSpec = CommandSpec {
     flags: CommandFlags::READONLY,
     keys: &[KeySpec::counted(2, 1, KeyFlags::RO_ACCESS)],
     ..WRITE_WITH_LINKS
+};
+
+/// `#prepare-updates key bytes`
+pub static PREPARE_UPDATES: CommandSpec = CommandSpec {
+    name: "#prepare-updates",
+    syntax: "key bytes:integer",
+    arity: 3,
+    run: CommandRunner::Shard(|shard, call| {
+        let bytes = u32::try_from(args::integer(call.arg(2)?)?).unwrap_or(u32::MAX);
+        shard.prepare_space_for_step(bytes as usize).map(|()| call.reply.ok())
+    }),
+    ..SUMMARIZE
 };
 
 /// `#update key change`. It completes a command, so it may use the space that is kept for deletes.

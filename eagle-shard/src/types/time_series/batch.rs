@@ -296,7 +296,6 @@ pub(super) fn run(
     if !scope.wanted.is_empty() {
         result = Err(Error::Message(LINKS_CHANGED));
     } else if scope.is_dry_run {
-        scope.updates.clear();
         result = result.and_then(|()| shard.prepare_space_for_step(changes.sizes().bytes));
     } else if !call.spec.writes() {
         shard.find_for_read(db, first_key_at(shard, call, 1)?, call.now);

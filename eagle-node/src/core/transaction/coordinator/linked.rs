@@ -20,7 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
-    command::internal::linked::{READ_WITH_LINKS, SUMMARIZE, UPDATE_LINKED, WRITE_WITH_LINKS},
+    command::internal::linked::{
+        PREPARE_UPDATES, READ_WITH_LINKS, SUMMARIZE, UPDATE_LINKED, WRITE_WITH_LINKS,
+    },
     keyspace::relations::links::{KeyPlacement, LINKS_CHANGED, LinkReach},
     memory::write_size::WriteSize,
     spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
@@ -60,6 +62,9 @@ type KeySummaries = BTreeMap<Vec<u8>, (CoreId, Vec<u8>)>;
 const REPLY: usize = 0;
 const WANTED: usize = 1;
 const UPDATES: usize = 2;
+
+/// What an update logs at most besides the key, its summary and the change: a chunk, and headers.
+const UPDATE_BYTES_MAX: usize = 768;
 
 /// Tells a core's shard where linked keys are.
 pub(crate) fn place_shard(core: &mut Core) {
@@ -236,7 +241,9 @@ pub(super) async fn run(
         vec![(keys[0].0, args)]
     };
     let moves = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move) && keys[0].0 != keys[1].0;
-    let (is_dry_run, mut summaries) = (moves || parts.len() > 1, KeySummaries::new());
+    // A command with many samples may have any number of updates.
+    let is_dry_run = moves || matches!(meta.spec.route, CommandRoute::Split(_));
+    let mut summaries = KeySummaries::new();
     let mut responses = loop {
         summarize(steps, wanted, &mut summaries).await;
         parts.iter().for_each(|part| send(steps, *part, &summaries, is_dry_run));
@@ -252,6 +259,9 @@ pub(super) async fn run(
             };
         }
     };
+    if is_dry_run {
+        prepare_updates(steps, &responses, &summaries).await;
+    }
     if moves {
         let outcome = commands::rename(steps).await;
         if let StepsOutcome::Reply(reply) = &outcome
@@ -345,6 +355,27 @@ fn send(
     }
     steps.send_to(to, wrapper, step.as_args(), &[]);
     steps.buffers.step = step;
+}
+
+/// Secures the space for the updates that a dry run has found. An error ends the command.
+async fn prepare_updates(
+    steps: &mut CommandSteps<'_, '_>,
+    responses: &[Vec<u8>],
+    summaries: &KeySummaries,
+) {
+    let mut by_core = BTreeMap::new();
+    let mut updates = responses.iter().flat_map(|response| strings(response, UPDATES));
+    while let (Some(key), Some(change)) = (updates.next(), updates.next()) {
+        let Some((to, summary)) = summaries.get(key) else { continue };
+        by_core.entry(*to).or_insert((key, 0)).1 +=
+            UPDATE_BYTES_MAX + 2 * key.len() + summary.len() + change.len();
+    }
+    for (to, (key, bytes)) in by_core {
+        let bytes = bytes.to_string();
+        let step = OwnedArgs::from_iter([PREPARE_UPDATES.name.as_bytes(), key, bytes.as_bytes()]);
+        steps.send_to(to, &PREPARE_UPDATES, step.as_args(), &[]);
+    }
+    steps.responses().await;
 }
 
 /// Applies the changes that parts have for other shards.
