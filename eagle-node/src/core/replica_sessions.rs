@@ -108,7 +108,7 @@ impl Core {
         }
     }
 
-    /// Runs internal writes, and propagates them as part of a client's transaction.
+    /// Runs internal writes, and logs and propagates them as part of a client's transaction.
     pub(crate) fn propagate_in_transaction(
         &mut self,
         transaction: Option<ClientId>,

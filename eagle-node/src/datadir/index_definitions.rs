@@ -104,8 +104,12 @@ pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, Defini
     store(shared, &|path| {
         // The transaction of that flush stores them after its commit.
         if shared.has_uncommitted_flush.load(Ordering::SeqCst) {
-            let has_failed = shared.integrity.has_storage_failed.load(Ordering::Acquire);
-            return if has_failed { Err(io::Error::other("a pool has failed")) } else { Ok(()) };
+            if shared.integrity.has_storage_failed.load(Ordering::Acquire) {
+                return Err(io::Error::other("a pool has failed"));
+            }
+            // That cannot fail the command any more. So a void marker tries the disk first.
+            let void = [b"\n", &after.dump()[..]].concat();
+            return file_ops::replace(&path.with_file_name(FLUSH_MARKER), &void);
         }
         // The marker of an earlier flush must not apply to these definitions.
         file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;

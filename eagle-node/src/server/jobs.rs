@@ -189,7 +189,10 @@ fn define(task: &JobTask, shared: &SharedState, context: &JobContext) -> Result<
         let reply = context.loopback.connect(0).and_then(|stream| {
             ServerConnection::loopback(stream).call(&[b"WAITAOF", b"1", b"0", SYNC_TIMEOUT_MS])
         });
-        if !matches!(reply, Ok(RespValue::Array(counts)) if counts[0] == RespValue::Integer(1)) {
+        // A replica cannot refuse what its primary has done.
+        if !matches!(reply, Ok(RespValue::Array(counts)) if counts[0] == RespValue::Integer(1))
+            && shared.config().1.replica.is_primary()
+        {
             let is_stopping = context.loopback.is_closed();
             return Err(if is_stopping { JobError::ShuttingDown } else { JobError::NotSynced });
         }

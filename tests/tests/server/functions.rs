@@ -387,9 +387,10 @@ fn a_crash_keeps_a_change_of_indexes_only_with_its_transaction() {
         let mut node = ServerProcess::eagledb(&["--shards", shards]);
         let (dir, mut conn) = (node.dir_handle(), RawClient::connect(node.address()));
         conn.call(&["FT.CREATE", "old", "SCHEMA", "name", "TEXT"]);
+        (0..20).for_each(|nth| drop(conn.call(&["HSET", &format!("doc{nth}"), "name", "a"])));
         conn.call(&["MULTI"]);
         conn.call(&["SET", "key", "1"]);
-        conn.call(&["FT.DROPINDEX", "old"]);
+        conn.call(&["FT.DROPINDEX", "old", "DD"]);
         conn.call(&["FT.CREATE", "new", "SCHEMA", "name", "TEXT"]);
         conn.call(if is_committed { &["PING"] } else { &["EVAL", ENDLESS, "0"] });
         conn.send(&[b"EXEC"]);
@@ -398,7 +399,8 @@ fn a_crash_keeps_a_change_of_indexes_only_with_its_transaction() {
         node.wait(Duration::from_secs(60)).expect("it ends");
         let node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", shards]);
         let mut conn = RawClient::connect(node.address());
-        assert_eq!(conn.call_when_ready(&["DBSIZE"]), RespValue::Integer(is_committed.into()));
+        let keys = RespValue::Integer(if is_committed { 1 } else { 20 });
+        assert_eq!(conn.call_when_ready(&["DBSIZE"]), keys);
         let name = RespValue::Bulk(if is_committed { "new" } else { "old" }.into());
         assert_eq!(conn.call(&["FT._LIST"]), RespValue::Array(vec![name]), "{shards}");
     }

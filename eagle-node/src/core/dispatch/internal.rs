@@ -54,7 +54,8 @@ impl Core {
     ) {
         let mut context = RequestMeta::plain(spec, db, Protocol::Resp2).with_args(args, now);
         context.meta.first_key = Some(self.key_at(args, 1).hashed);
-        let _ = self.execute(None, &context.in_scope(RequestScope::Internal), &mut Vec::new());
+        let client = self.engine.replication.enclosing_transaction;
+        let _ = self.execute(client, &context.in_scope(RequestScope::Internal), &mut Vec::new());
     }
 
     /// Removes the expired keys that clients have written on a writable replica.

@@ -63,7 +63,8 @@ impl Core {
         {
             self.ongoing.flushing_client = Some(session.conn);
             self.shared.has_uncommitted_flush.store(true, std::sync::atomic::Ordering::SeqCst);
-            self.enlist_shard(self.id, session.conn);
+            // Each may delete documents with an index.
+            (0..self.cores).for_each(|id| self.enlist_shard(CoreId(id), session.conn));
         }
     }
 
