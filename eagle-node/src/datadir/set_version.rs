@@ -26,7 +26,9 @@ pub(super) fn find_bad_copy(files: &[PoolFile], next: u64) -> Option<String> {
         return Some(format!("'{path}' has only {} of its {expected} bytes", file.bytes()));
     }
     // A start may have ended while it raised older pools.
-    let others = files.iter().filter(|file| version(file) != next + UNRECORDED_STEPS_MAX);
+    let is_raised = |file: &PoolFile| version(file) == next + UNRECORDED_STEPS_MAX;
+    let was_raising = files.iter().all(|file| is_raised(file) || version(file) + 1 < next);
+    let others = files.iter().filter(|file| !(was_raising && is_raised(file)));
     let oldest = others.clone().min_by_key(|file| version(file))?;
     let newest = others.max_by_key(|file| version(file))?;
     (version(newest) - version(oldest) > 1).then(|| {
