@@ -79,6 +79,8 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 struct ShutdownProgress {
     /// The deadline of the current step. `None` if no shutdown is in progress.
     deadline: Option<Instant>,
+    /// While waiting for the final snapshot: a client has asked for a shutdown even without it.
+    needs_no_snapshot: bool,
     /// While waiting for a handover: receives whether a replica has taken over.
     handover: Option<Receiver<bool>>,
     /// While waiting for replicas: the last request for their offsets.
@@ -135,7 +137,11 @@ impl ServerNode {
             let event = self.next_event(self.wait_limit(&progress), &mut monitor);
             was_stopping |= matches!(event, Ok(MainEvent::Signal));
             match event {
-                Ok(event) if progress.deadline.is_none() && self.awaits_final_snapshot(&event) => {
+                Ok(event @ (MainEvent::Signal | MainEvent::Shutdown(ShutdownMode::Orderly)))
+                    if progress.deadline.is_none()
+                        && self.handles.shared.snapshots.awaits_final() =>
+                {
+                    progress.needs_no_snapshot |= self.needs_no_snapshot(&event);
                     tracing::info!(
                         "The last snapshot is being written. The server stops after it."
                     );
@@ -166,6 +172,7 @@ impl ServerNode {
                 scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
             }
             self.watch_cores();
+            self.stop_if_snapshot_fails(&mut progress);
             self.restart_if_requested(&progress)?;
             if !self.has_announced_ready {
                 // Its loading would never end.
@@ -207,19 +214,20 @@ impl ServerNode {
         true
     }
 
-    /// Whether an event requests a shutdown that the final snapshot of an earlier one will bring.
-    /// `NOSAVE` and `FORCE` do not wait for one that a script or the disk prevents.
-    fn awaits_final_snapshot(&self, event: &MainEvent) -> bool {
-        let (shared, integrity) = (&self.handles.shared, &self.handles.shared.integrity);
+    /// Whether an event is a `SHUTDOWN` with `NOSAVE` or `FORCE`.
+    fn needs_no_snapshot(&self, event: &MainEvent) -> bool {
+        let integrity = &self.handles.shared.integrity;
         let flags = [&integrity.may_stop_unsaved, &integrity.is_stop_forced];
-        let may_wait = match event {
-            MainEvent::Shutdown(ShutdownMode::Orderly) => {
-                !flags.iter().any(|flag| flag.load(Ordering::Acquire))
-                    || integrity.can_save() && shared.count_busy_scripts() == 0
-            }
-            event => matches!(event, MainEvent::Signal),
-        };
-        may_wait && shared.snapshots.awaits_final()
+        matches!(event, MainEvent::Shutdown(_)) && flags.iter().any(|it| it.load(Ordering::Acquire))
+    }
+
+    /// Begins such a shutdown once the final snapshot that it has waited for cannot succeed.
+    fn stop_if_snapshot_fails(&mut self, progress: &mut ShutdownProgress) {
+        let shared = &self.handles.shared;
+        let is_prevented = || shared.count_busy_scripts() > 0 || !shared.integrity.can_save();
+        if progress.needs_no_snapshot && (!self.is_stopping(progress) || is_prevented()) {
+            self.start_shutdown(ShutdownMode::Orderly, progress);
+        }
     }
 
     fn is_stopping(&self, progress: &ShutdownProgress) -> bool {

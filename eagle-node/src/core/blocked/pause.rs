@@ -303,10 +303,7 @@ impl Core {
     /// Handles a client's `SHUTDOWN`. Success is signaled by closing the connection. If the
     /// shutdown is aborted, the client gets an error.
     pub fn record_shutdown_requester(&mut self, session: &mut Session, mode: ShutdownMode) {
-        if mode == ShutdownMode::Orderly
-            && !self.engine.draining
-            && self.shared.replicas.acking_replicas() > 0
-        {
+        if self.may_abort_shutdown(mode) {
             let meta = RequestMeta::internal(table::spec_by_name("shutdown"));
             let context = meta.with_args(Args::EMPTY, TurnTime::default());
             // It awaits no responses, and only keeps a place for the error reply.
@@ -316,6 +313,13 @@ impl Core {
             session.close_after_replies();
             self.close_at_exit(session.conn);
         }
+    }
+
+    /// Whether a shutdown waits for replicas, so that a client can abort it.
+    pub(crate) fn may_abort_shutdown(&self, mode: ShutdownMode) -> bool {
+        mode == ShutdownMode::Orderly
+            && !self.engine.draining
+            && self.shared.replicas.acking_replicas() > 0
     }
 
     /// Lets a client that is being closed see that only when the data folder is final, because a

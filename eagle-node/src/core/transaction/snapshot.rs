@@ -340,9 +340,14 @@ impl Core {
                     // Writes stay paused, whether or not the client waits for the shutdown.
                     self.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
                 }
+                self.begin_shutdown(mode);
+                if fan_out.conn != NO_CLIENT && self.may_abort_shutdown(mode) {
+                    let fan_out = FanOut { kind: FanOutKind::Reports, ..fan_out };
+                    let index = self.ongoing.fan_outs.insert(fan_out) as u32;
+                    return self.ongoing.parked.add_command(WakeOn::Shutdown, index);
+                }
                 self.kill_client(fan_out.conn, true);
                 self.close_at_exit(fan_out.conn);
-                self.begin_shutdown(mode);
             }
             (true, _) => writer.ok(),
             (false, AfterSnapshot::ShutDown { .. }) => {
