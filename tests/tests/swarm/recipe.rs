@@ -196,6 +196,11 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("role-swap replica-defaults", "the model has the defaults of the first primary"),
     ("backup detached-replica", "its writes would enter the backup"),
     ("key-migration undeclared-keys", "as in Redis, a script fails at a key that has moved"),
+    (
+        "renamed-folder definitions-in-transactions",
+        "a change that cannot be stored fails alone, as after any error in an EXEC",
+    ),
+    ("failing-call definitions-in-transactions", "the same"),
     ("previous-release sequences", "0.4.0 has no order across shards"),
     ("two-databases sequences", "SWAPDB brings back earlier values"),
     ("durable-clients sequences", "their writes would not be synced"),

@@ -644,6 +644,6 @@ fn limit(it: &mut WorldServers<'_>, name: &str, figure: &str) -> RuleResult {
     let usual = if name == "maxmemory" && it.recipe.has("tiering") { "64mb" } else { "0" };
     set_for_round(it, name, &value.to_string(), usual);
     // A start refuses a limit below the size of empty pools.
-    it.overrides.push(format!("{name} {}", value.max(5 << 20)));
+    it.overrides.push(format!("{name} {}", value.max(6 << 20)));
     operators::write_ballast(it)
 }
