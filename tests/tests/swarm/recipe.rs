@@ -180,6 +180,7 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("previous-release deleted-user", "it ends a running EXEC in part"),
     ("previous-release definitions-in-transactions", "others change indexes within an EXEC"),
     ("concurrent-queries script-undeclared-keys", "it may refuse a query in a script"),
+    ("concurrent-queries script-keys-share-tag", "the same"),
     ("previous-release inspection", "it finalizes the upgrade"),
     ("previous-release secret-change", "that needs a finalized upgrade"),
     (
