@@ -202,6 +202,7 @@ const CONFLICTS: &[(&str, &str)] = &[
         "a change that cannot be stored fails alone, as after any error in an EXEC",
     ),
     ("failing-call definitions-in-transactions", "the same"),
+    ("renamed-folder indexes flushes", "the indexes return if a flush cannot store their removal"),
     ("previous-release sequences", "0.4.0 has no order across shards"),
     ("two-databases sequences", "SWAPDB brings back earlier values"),
     ("durable-clients sequences", "their writes would not be synced"),
