@@ -5,9 +5,9 @@
 //! superblock by name, because that name may now belong to a restored pool.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io,
-    os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
@@ -48,11 +48,8 @@ impl PoolName {
             return Ok(false);
         }
         match self.path.strip_prefix(dir) {
-            Ok(relative) if !file_ops::exists(dir)? => {
-                let now = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
-                let now = now.ok().filter(|path| path.ends_with(relative));
-                now.map_or(Ok(true), |path| self.is_missing_at(&path))
-            }
+            // `dir` is the working directory, which follows a rename.
+            Ok(relative) if !file_ops::exists(dir)? => self.is_missing_at(relative),
             _ => Ok(true),
         }
     }

@@ -134,9 +134,9 @@ fn move_folder(it: &mut WorldServers<'_>, index: usize) {
 fn rename_folder(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     let (dir, other) = (it.node(victim).dir.clone(), it.node(victim).file("renamed"));
-    // Snapshots fail, and so do the files of a group.
+    // Snapshots fail, and so do the files of a group. So do writes after `CONFIG SET dir`.
     let must_write = it.recipe.shape() & (SINGLE | REPLICAS) != 0
-        && !it.recipe.has_any("save snapshot-interval")
+        && !it.recipe.has_any("save snapshot-interval other-dir")
         && !it.round.permits.contains(&Exit);
     it.await_burst();
     fs::rename(&dir, &other).expect("a writable folder");
