@@ -432,6 +432,10 @@ impl ServerNode {
             ShutdownMode::Abort if progress.acks.is_some() => {
                 tracing::warn!("A client has cancelled the shutdown.");
                 *progress = ShutdownProgress::default();
+                // That of a second request would lack the writes from now on.
+                if self.handles.shared.snapshots.is_writing_final() {
+                    self.cancel_snapshot();
+                }
                 self.handles.shared.snapshots.cancel_shutdown();
                 self.pause_writes(false);
                 self.supervisor.notify_resumed();

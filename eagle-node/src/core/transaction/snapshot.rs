@@ -340,6 +340,10 @@ impl Core {
                     // Writes stay paused, whether or not the client waits for the shutdown.
                     self.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
                 }
+                if is_forced && fan_out.conn != NO_CLIENT {
+                    // A later request may have cleared it.
+                    self.shared.integrity.is_stop_forced.store(true, Ordering::Release);
+                }
                 self.begin_shutdown(mode);
                 if fan_out.conn != NO_CLIENT && self.may_abort_shutdown(mode) {
                     let fan_out = FanOut { kind: FanOutKind::Reports, ..fan_out };
