@@ -25,11 +25,18 @@ use crate::{
 pub(crate) struct PoolName {
     pub(crate) path: PathBuf,
     file: Arc<File>,
+    /// The working directory at the start, which is the data folder.
+    folder: Option<(u64, u64)>,
+}
+
+/// The device and inode of the working directory.
+fn working_dir() -> Option<(u64, u64)> {
+    std::fs::metadata(".").ok().map(|it| (it.dev(), it.ino()))
 }
 
 impl PoolName {
     pub(crate) fn of(pool: &PoolFile) -> Self {
-        Self { path: pool.path().to_owned(), file: pool.shared_file() }
+        Self { path: pool.path().to_owned(), file: pool.shared_file(), folder: working_dir() }
     }
 
     /// Whether another open file is this pool.
@@ -48,8 +55,10 @@ impl PoolName {
             return Ok(false);
         }
         match self.path.strip_prefix(dir) {
-            // `dir` is the working directory, which follows a rename.
-            Ok(relative) if !file_ops::exists(dir)? => self.is_missing_at(relative),
+            // The working directory follows a rename, unless `CONFIG SET dir` has chosen another.
+            Ok(relative) if !file_ops::exists(dir)? && working_dir() == self.folder => {
+                self.is_missing_at(relative)
+            }
             _ => Ok(true),
         }
     }
