@@ -80,6 +80,9 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     // As in Redis, partly loaded data is never saved: it would replace the file that is loading.
     let wants_snapshot =
         (save || !no_save && saves_by_default) && !core.shared().loading.is_loading();
+    // It joins a stop that has saved already, and then ends with it if that is aborted.
+    let wants_snapshot =
+        wants_snapshot && (needs_rescue || !core.shared().snapshots.has_saved_final());
     // After a disk error, only a rescue can succeed.
     let would_fail = !needs_rescue && !integrity.can_save();
     if wants_snapshot && would_fail && !force {
