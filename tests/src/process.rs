@@ -49,6 +49,7 @@ pub struct ServerProcess {
     child: Child,
     port: u16,
     dir: Arc<TempDir>,
+    earlier_log_bytes: usize,
 }
 
 impl ServerProcess {
@@ -170,6 +171,7 @@ impl ServerProcess {
                 command.env(name, value)
             };
         }
+        let earlier_log_bytes = log_file(dir.path()).metadata().map_or(0, |it| it.len() as usize);
         let child = command
             .args(&arguments[..file])
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"])
@@ -180,7 +182,7 @@ impl ServerProcess {
             .stderr(Stdio::from(log_file(dir.path())))
             .spawn()
             .unwrap_or_else(|error| panic!("{} starts: {error}", binary.display()));
-        Self { child, port, dir: Arc::clone(dir) }
+        Self { child, port, dir: Arc::clone(dir), earlier_log_bytes }
     }
 
     /// Debian's Redis, to compare with for everything in Redis 7.0.
@@ -239,19 +241,19 @@ impl ServerProcess {
         Arc::clone(&self.dir)
     }
 
-    /// Its output so far.
+    /// Its output so far, after that of earlier servers in its folder.
     #[must_use]
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits for `needle` to appear in the log, which a separate thread writes. Returns false on
-    /// timeout.
+    /// Waits for `needle` to appear in its own output, which a separate thread writes. Returns
+    /// false on timeout.
     #[must_use]
     pub fn wait_for_log(&self, needle: &str) -> bool {
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
-            if self.log().contains(needle) {
+            if self.log().get(self.earlier_log_bytes..).is_some_and(|own| own.contains(needle)) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(5));

@@ -433,15 +433,18 @@ impl ServerNode {
         Ok(())
     }
 
-    /// Announces that the node is ready, once it is.
+    /// Records the run once the pools are loaded, and announces that the node is ready, once it is.
     fn announce_ready(&mut self) {
-        let loading = &self.handles.shared.loading;
+        let SharedState { loading, epochs, .. } = &*self.handles.shared;
+        if let Some(pools) = &mut self.pools
+            && loading.finish_record(|| pools.record_set_version(epochs.common_set_version()))
+        {
+            self.waker.wake_all();
+        }
         if self.has_announced_ready || loading.is_loading() {
             return;
         }
         self.has_announced_ready = true;
-        let synced = self.handles.shared.epochs.common_set_version();
-        self.pools.iter_mut().for_each(|pools| pools.record_set_version(synced));
         if loading.started_unix_ms() > 0 {
             let took_ms = loading.duration_ms();
             tracing::info!("DB loaded from disk: {}.{:03} seconds", took_ms / 1000, took_ms % 1000);

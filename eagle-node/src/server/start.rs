@@ -322,6 +322,7 @@ pub(super) fn open_pools(
         pool_set.reshard_if_needed(&numa_nodes, layout, &shard, config)?;
         let opened = pool_set.open(&numa_nodes, params)?;
         let first = opened[0].file.superblock();
+        loading.await_record();
         match new_seed {
             Some(_) => pool_set.record_pools(first),
             None => loading.first_set_version = first.set_version + 1,

@@ -27,7 +27,9 @@ pub(crate) fn reader_count(cores: usize, buffer_bytes: u64) -> usize {
 #[derive(Debug, Default)]
 pub struct LoadingProgress {
     cores: Vec<CoreProgress>,
-    remaining_cores: AtomicUsize,
+    /// The cores that are still loading, and one more until the run is recorded.
+    remaining_steps: AtomicUsize,
+    awaits_record: AtomicBool,
     /// An import of another server's data is pending or in progress.
     is_importing: AtomicBool,
     /// The import reads files that were found at the start. It is not a full sync.
@@ -124,7 +126,7 @@ impl LoadingProgress {
         let started_unix_ms = AtomicU64::new(started_unix_ms);
         Self {
             cores,
-            remaining_cores: AtomicUsize::new(remaining_cores),
+            remaining_steps: AtomicUsize::new(remaining_cores),
             started_unix_ms,
             ..Self::default()
         }
@@ -169,10 +171,28 @@ impl LoadingProgress {
         self.is_importing.store(false, Ordering::Release);
     }
 
+    /// Adds a last step to the loading of the pools: [`Self::finish_record`].
+    pub(crate) fn await_record(&mut self) {
+        *self.awaits_record.get_mut() = true;
+        *self.remaining_steps.get_mut() += 1;
+    }
+
+    /// Calls `record` once, when all cores have finished. Writes are only accepted after that, so
+    /// the next start can recognize pools that lack them. Returns whether it was called.
+    pub(crate) fn finish_record(&self, record: impl FnOnce()) -> bool {
+        let is_due = self.remaining_steps.load(Ordering::Acquire) == 1
+            && self.awaits_record.swap(false, Ordering::Relaxed);
+        if is_due {
+            record();
+            self.remaining_steps.fetch_sub(1, Ordering::AcqRel);
+        }
+        is_due
+    }
+
     /// Whether all cores have loaded their pools.
     #[must_use]
     pub fn are_pools_loaded(&self) -> bool {
-        self.remaining_cores.load(Ordering::Acquire) == 0
+        self.remaining_steps.load(Ordering::Acquire) == 0
     }
 
     /// Whether the node is still loading.
@@ -271,7 +291,7 @@ impl LoadingProgress {
             self.duration_ms
                 .fetch_max(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
             self.keys.fetch_add(keys, Ordering::Relaxed);
-            self.remaining_cores.fetch_sub(1, Ordering::AcqRel);
+            self.remaining_steps.fetch_sub(1, Ordering::AcqRel);
         }
     }
 }
@@ -279,6 +299,19 @@ impl LoadingProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loading_ends_with_the_record_of_the_run() {
+        // It is written once, after the last core has finished.
+        let mut loading = LoadingProgress::begin(&[true, true], 0);
+        loading.await_record();
+        for core in [0, 1] {
+            assert!(!loading.finish_record(|| unreachable!()));
+            loading.finish_core(CoreId(core), 0, 0);
+        }
+        assert!(loading.finish_record(|| assert!(loading.is_loading())));
+        assert!(!loading.is_loading() && !loading.finish_record(|| unreachable!()));
+    }
 
     #[test]
     fn all_cores_decide_on_the_same_transactions() {

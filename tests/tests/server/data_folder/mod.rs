@@ -177,7 +177,6 @@ fn older_pools_are_refused_after_a_crash_and_take_no_newer_stage() {
     copy_files(folder.path(), "*.pool", older.path());
     for (options, keys) in [(&[][..], "4"), (&["--accept-damage", "yes"], "1")] {
         let server = start(&folder, &["--sync", "no"]);
-        assert!(server.wait_for_log("Ready to accept"));
         assert_eq!(call(&server, "MSET a 1 b 2 c 3"), "OK");
         drop(server);
         shell(folder.path(), r#"mv *.pool "$0""#, away.path());
@@ -218,7 +217,6 @@ fn a_start_gives_both_superblocks_of_each_pool_its_version() {
     stop(start(&folder, &[]));
     copy_files(folder.path(), "shard-01.pool", older.path());
     let server = start(&folder, &["--sync", "no"]);
-    assert!(server.wait_for_log("Ready to accept"));
     assert_eq!(call(&server, "MSET a 1 b 2 c 3 d 4"), "OK");
     drop(server);
     for at in [20, SUPERBLOCK_BYTES + 20] {
