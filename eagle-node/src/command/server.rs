@@ -8,9 +8,8 @@ use super::{info, lolwut};
 use crate::core::{
     Core,
     call::{NodeCall, NodeHandler, StartOutcome},
-    event::ShutdownMode,
+    event::{ShutdownOptions, ShutdownReply},
     rpc::report::{CoreReport, ReportPayload},
-    transaction::snapshot::AfterSnapshot,
 };
 
 pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
@@ -46,58 +45,32 @@ fn time(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 /// exits even if the snapshot fails.
 fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut save, mut no_save, mut force, mut abort) = (false, false, false, false);
-    let mut mode = ShutdownMode::Orderly;
+    let mut is_immediate = false;
     for option in call.args.iter().skip(1) {
         match option {
             option if is_keyword(option, "SAVE") => save = true,
             option if is_keyword(option, "NOSAVE") => no_save = true,
-            option if is_keyword(option, "NOW") => mode = ShutdownMode::Immediate,
+            option if is_keyword(option, "NOW") => is_immediate = true,
             option if is_keyword(option, "FORCE") => force = true,
             option if is_keyword(option, "ABORT") => abort = true,
             _ => return Err(Error::Syntax),
         }
     }
-    if save && no_save || abort && (save || no_save || force || mode == ShutdownMode::Immediate) {
+    if save && no_save || abort && (save || no_save || force || is_immediate) {
         return Err(Error::Syntax);
     }
     if abort {
-        if !core.is_shutdown_awaiting_replicas() {
-            return Err(Error::Message("ERR No shutdown in progress."));
+        if !core.shared().is_stopping.load(Ordering::Acquire) {
+            return Err(Error::Message(ShutdownReply::NOT_IN_PROGRESS));
         }
-        core.begin_shutdown(ShutdownMode::Abort);
-        call.reply.ok();
-        return Ok(StartOutcome::Replied);
+        return Ok(StartOutcome::Shutdown(None));
     }
     if !no_save && core.has_busy_scripts() {
         return Err(Error::Message(core.busy_script_message()));
     }
-    let (integrity, needs_rescue) =
-        (&core.shared().integrity, core.shared().needs_rescue_snapshot());
-    integrity.is_stop_forced.store(force, Ordering::Release);
-    // The main thread looks for a deletion that has not been noticed yet.
-    integrity.may_stop_unsaved.store(no_save || force && needs_rescue, Ordering::Release);
-    let saves_by_default = !core.config().save.is_empty() || needs_rescue;
-    // As in Redis, partly loaded data is never saved: it would replace the file that is loading.
-    let wants_snapshot =
-        (save || !no_save && saves_by_default) && !core.shared().loading.is_loading();
-    // It joins a stop that has saved already, and then ends with it if that is aborted.
-    let wants_snapshot =
-        wants_snapshot && (needs_rescue || !core.shared().snapshots.has_saved_final());
-    // After a disk error, only a rescue can succeed.
-    let would_fail = !needs_rescue && !integrity.can_save();
-    if wants_snapshot && would_fail && !force {
-        tracing::warn!("A pool is full or has failed. The server cannot save, and keeps running.");
-        return Err(Error::Message("ERR Errors trying to SHUTDOWN. Check logs."));
-    }
-    if wants_snapshot && !would_fail {
-        // All shards take a snapshot, and then the node shuts down.
-        return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown { mode, is_forced: force }));
-    }
-    // All acknowledged writes are in the log files, which are always synced on shutdown.
-    // The client gets an error if the shutdown is aborted.
-    core.record_shutdown_requester(call.session, mode);
-    core.begin_shutdown(mode);
-    Ok(StartOutcome::Replied)
+    let save = (save || no_save).then_some(save);
+    let options = ShutdownOptions { save, is_immediate, is_forced: force, is_signal: false };
+    Ok(StartOutcome::Shutdown(Some(options)))
 }
 
 #[cfg(test)]
@@ -128,19 +101,6 @@ mod tests {
         }
         assert!(!fixture.shut_down);
         assert_eq!(fixture.call(client, "SHUTDOWN NOSAVE NOW"), "");
-        assert!(fixture.shut_down && fixture.is_closed(client));
-    }
-
-    #[test]
-    fn shutdown_saves_nothing_while_loading() {
-        // No thread writes snapshots here, so the node only stops if it takes none.
-        for request in ["SHUTDOWN", "SHUTDOWN SAVE"] {
-            let config = Config { save: "900 1".to_owned(), ..Config::default() };
-            let mut fixture = TestNode::new(2, config);
-            let client = fixture.connect(1);
-            fixture.cores[0].shared().loading.begin_import(1, 1);
-            assert_eq!(fixture.call(client, request), "");
-            assert!(fixture.shut_down, "{request}");
-        }
+        assert!(fixture.shut_down);
     }
 }

@@ -453,7 +453,7 @@ impl TestNode {
             self.closed.push(TestClient { core, conn });
             self.step(core, CoreEvent::Disconnected { conn });
         }
-        self.shut_down |= actions.shutdown.is_some();
+        self.shut_down |= !actions.shutdown.is_empty();
         self.acks.extend(actions.ack_waits);
     }
 }

@@ -9,6 +9,7 @@ use crate::{
     core::{
         blocked::timers::ReplyDelay,
         connection::Session,
+        event::ShutdownOptions,
         jobs::JobTask,
         rpc::report::{CoreReport, ReportPayload},
         transaction::{script_cache::ScriptSource, snapshot::AfterSnapshot},
@@ -82,6 +83,8 @@ pub enum StartOutcome {
     BackgroundJob(JobTask),
     /// All shards take a snapshot.
     Snapshot(AfterSnapshot),
+    /// The main thread shuts the node down. `None` aborts that.
+    Shutdown(Option<ShutdownOptions>),
     /// The reply has already been written.
     Replied,
 }

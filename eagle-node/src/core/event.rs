@@ -5,7 +5,7 @@
 //! both from a seed. Neither makes decisions, and a core never blocks: [`super::Core::step`] always
 //! returns immediately.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use eagle_pmem::DiskOp;
 
@@ -138,15 +138,57 @@ pub enum CoreEvent<'a> {
     Drain,
 }
 
-/// How the node shuts down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShutdownMode {
-    /// Once all replicas have all writes, or `shutdown-timeout` has expired.
-    Orderly,
-    /// Without waiting for replicas.
-    Immediate,
-    /// Aborts a shutdown that is still waiting for replicas.
-    Abort,
+/// The options of a request to shut the node down.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShutdownOptions {
+    /// `SAVE` or `NOSAVE`. Without either, save points decide.
+    pub save: Option<bool>,
+    /// `NOW`: it does not wait for replicas.
+    pub is_immediate: bool,
+    /// `FORCE`: the node also exits if the snapshot fails.
+    pub is_forced: bool,
+    /// The request is a signal.
+    pub is_signal: bool,
+}
+
+/// A request to the main thread to shut the node down.
+#[derive(Debug)]
+pub struct ShutdownRequest {
+    /// `None` aborts the shutdown in progress.
+    pub options: Option<ShutdownOptions>,
+    /// The reply that its client waits for.
+    pub reply: ShutdownReply,
+}
+
+impl ShutdownRequest {
+    pub(crate) fn signal() -> Self {
+        let options = ShutdownOptions { is_signal: true, ..ShutdownOptions::default() };
+        Self { options: Some(options), reply: ShutdownReply::default() }
+    }
+}
+
+/// The reply to `SHUTDOWN`, which the main thread sets. A successful shutdown has none.
+#[derive(Clone, Debug, Default)]
+pub struct ShutdownReply(Arc<OnceLock<Result<(), &'static str>>>);
+
+impl ShutdownReply {
+    pub(crate) const NOT_IN_PROGRESS: &str = "ERR No shutdown in progress.";
+
+    pub(crate) fn refuse(&self) {
+        _ = self.0.set(Err("ERR Errors trying to SHUTDOWN. Check logs."));
+    }
+
+    pub(crate) fn accept_abort(&self) {
+        _ = self.0.set(Ok(()));
+    }
+
+    pub(crate) fn refuse_abort(&self) {
+        _ = self.0.set(Err(Self::NOT_IN_PROGRESS));
+    }
+
+    pub(crate) fn get(&self) -> Option<Result<(), &'static str>> {
+        self.0.get().copied()
+    }
 }
 
 /// The actions that a core requests. [`super::Core::step`] and [`super::Core::end_turn`] append
@@ -197,7 +239,7 @@ pub struct CoreActions {
     /// [`CoreEvent::DiskOpDone`], in any order.
     pub disk_ops: Vec<(u32, DiskOp)>,
     /// The node must shut down (`SHUTDOWN`).
-    pub shutdown: Option<ShutdownMode>,
+    pub shutdown: Vec<ShutdownRequest>,
 }
 
 impl CoreActions {
@@ -239,7 +281,7 @@ impl CoreActions {
         for_clients + for_files + for_threads > 0
             || *reload_listeners
             || fatal_error.is_some()
-            || shutdown.is_some()
+            || !shutdown.is_empty()
     }
 }
 

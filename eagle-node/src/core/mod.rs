@@ -64,7 +64,7 @@ use self::{
     call::NodeHandler,
     cluster::redirect::SlotView,
     connection::{CloseState, Session, output_limit::ReplyLimit, table::SessionTable},
-    event::{CoreActions, CoreEvent, ShutdownMode},
+    event::{CoreActions, CoreEvent, ShutdownRequest},
     metrics::CoreMetrics,
     ongoing::OngoingWork,
     rpc::link::PeerLinks,
@@ -72,7 +72,7 @@ use self::{
 use crate::{
     config::Config,
     core::{
-        blocked::pause_state::{PauseMode, PausePurpose},
+        blocked::pause_state::PauseMode,
         event::SocketIo,
         metrics::{
             call_times::CallTimes,
@@ -160,7 +160,7 @@ pub struct Core {
     reply_scratch: Vec<u8>,
     socket_io: Option<Box<dyn SocketIo>>,
     reload_listeners: bool,
-    shutdown: Option<ShutdownMode>,
+    shutdown: Vec<ShutdownRequest>,
 }
 
 impl Core {
@@ -220,7 +220,7 @@ impl Core {
             reply_scratch: Vec::new(),
             socket_io: None,
             reload_listeners: false,
-            shutdown: None,
+            shutdown: Vec::new(),
             engine: ShardEngine::new(
                 (config.id, config.cores),
                 config.commit,
@@ -291,16 +291,10 @@ impl Core {
             CoreEvent::PauseWrites(purpose, true) => {
                 self.pause(purpose, PauseMode::Writes, u64::MAX, now);
             }
-            CoreEvent::PauseWrites(purpose, false) => {
-                self.unpause(purpose, now);
-                if purpose == PausePurpose::Shutdown {
-                    self.reply_to_shutdowns(false);
-                }
-            }
+            CoreEvent::PauseWrites(purpose, false) => self.unpause(purpose, now),
             CoreEvent::Drain => {
                 self.engine.draining = true;
                 moves::stop(self);
-                self.reply_to_shutdowns(true);
                 self.drop_paused_commands();
                 self.expire_blocked_clients(u64::MAX);
                 self.expire_pauses(true, now);
@@ -334,6 +328,8 @@ impl Core {
         self.update_write_stall(now);
         self.retry_memory_waiters(now);
         self.wake_parked(WakeOn::NextTurn, now);
+        self.wake_parked(WakeOn::Shutdown, now);
+        self.cut_final_snapshot(now);
         self.ongoing.free_offload_garbage();
         self.notify_auto_removals();
         if self.can_serve_blocked() {
@@ -381,7 +377,9 @@ impl Core {
         self.refresh_node_state();
         actions.jobs.append(&mut self.ongoing.jobs);
         actions.reload_listeners |= std::mem::take(&mut self.reload_listeners);
-        actions.shutdown = self.shutdown.take().or(actions.shutdown);
+        if !self.shutdown.is_empty() {
+            actions.shutdown.append(&mut self.shutdown);
+        }
     }
 
     /// Once one core has served a request, no other may reply `-LOADING`, not even an idle one.
@@ -639,11 +637,6 @@ impl Core {
         self.trim_tracking_table();
         self.sessions.output_limit = ReplyLimit::new(&self.config, &self.shared.host);
         self.reload_listeners = true;
-    }
-
-    /// Shuts the node down once all received requests are served, or aborts the shutdown.
-    pub fn begin_shutdown(&mut self, mode: ShutdownMode) {
-        self.shutdown = Some(mode);
     }
 
     /// Lets a finished command update its session. Returns false if the session is gone.

@@ -311,10 +311,10 @@ pub(crate) fn open_data_set(
     Ok(DataSetState::new(file, record.unwrap_or_else(DataSetRecord::random)))
 }
 
-/// Lets a server without pools keep its data set, if it stops with all writes in its snapshot.
+/// Lets a server without pools keep its data set, when it stops with all writes in its snapshot.
 pub(crate) fn record_final_snapshot(shared: &SharedState) {
-    let (config, snapshots) = (shared.config().1, &shared.snapshots);
-    if config.pool != PoolMode::None || !snapshots.has_saved_final() {
+    let config = shared.config().1;
+    if config.pool != PoolMode::None {
         return;
     }
     let recorded = FileFingerprint::of(&snapshot_paths(&config)[0]).and_then(|file| {

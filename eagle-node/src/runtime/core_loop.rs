@@ -68,7 +68,7 @@ use crate::{
     core::{
         Core,
         blocked::pause_state::PausePurpose,
-        event::{CoreActions, CoreEvent, ShutdownMode},
+        event::{CoreActions, CoreEvent, ShutdownRequest},
         hold,
         replication::SyncRequest,
         rpc::{message::PeerMessage, serve},
@@ -77,6 +77,7 @@ use crate::{
     origin::{ConnId, CoreId, TurnTime},
     os::ring_mesh::CoreMesh,
     scheduling::{path::BORROWED_TURNS_MAX, spin::SpinPolicy},
+    shared::shutdown::PauseId,
 };
 
 pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
@@ -105,7 +106,7 @@ pub(crate) struct CoreLoopParts {
     /// Lends this core to other threads, and borrows theirs.
     pub(crate) lender: CoreLender,
     /// Called when the core requests a shutdown.
-    pub(crate) request_shutdown: Box<dyn Fn(ShutdownMode)>,
+    pub(crate) request_shutdown: Box<dyn Fn(ShutdownRequest)>,
     /// Called when the core has finished loading.
     pub(crate) on_loaded: Box<dyn Fn()>,
     /// Its pool (log) file, a second handle to that file, and the writer of its checkpoints (copies
@@ -160,7 +161,7 @@ struct CoreLoop {
     inline_messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// It borrowed a core in the last turn, so responses are waiting.
     has_responses_from_borrowed_core: bool,
-    request_shutdown: Box<dyn Fn(ShutdownMode)>,
+    request_shutdown: Box<dyn Fn(ShutdownRequest)>,
     on_loaded: Box<dyn Fn()>,
     /// The core is not serving yet.
     is_recovering: bool,
@@ -210,8 +211,8 @@ struct CoreLoop {
     is_peer_queue_full: bool,
     /// The eventfd read must be armed.
     must_arm_wakeup: bool,
-    /// For each purpose: whether writes are paused, and whether those in progress have finished.
-    write_pauses: [(bool, bool); 3],
+    /// For each purpose: the pause that is on, and whether the writes in progress have finished.
+    write_pauses: [(Option<PauseId>, bool); 3],
     is_draining: bool,
     drain_counted: bool,
 }
@@ -369,11 +370,11 @@ impl CoreLoop {
             (PausePurpose::Handover, &shutdown.for_handover),
             (PausePurpose::Failover, &shutdown.for_failover),
         ];
-        for ((purpose, pause), (was_on, _)) in write_pauses.into_iter().zip(&mut self.write_pauses)
-        {
-            let is_on = pause.is_on();
-            if mem::replace(was_on, is_on) != is_on {
-                self.core.step(CoreEvent::PauseWrites(purpose, is_on), now, &mut self.actions);
+        for ((purpose, pause), seen) in write_pauses.into_iter().zip(&mut self.write_pauses) {
+            let id = pause.id();
+            if seen.0 != id && mem::replace(seen, (id, false)).0.is_some() != id.is_some() {
+                let event = CoreEvent::PauseWrites(purpose, id.is_some());
+                self.core.step(event, now, &mut self.actions);
             }
         }
     }
@@ -386,12 +387,14 @@ impl CoreLoop {
             (PausePurpose::Handover, &shutdown.for_handover),
             (PausePurpose::Failover, &shutdown.for_failover),
         ];
-        for ((purpose, pause), (is_on, was_quiescent)) in
+        for ((purpose, pause), (id, is_counted)) in
             write_pauses.into_iter().zip(&mut self.write_pauses)
         {
-            let is_quiescent = *is_on && (*was_quiescent || self.core.is_quiescent_for(purpose));
-            if mem::replace(was_quiescent, is_quiescent) != is_quiescent {
-                pause.count_quiescent(is_quiescent);
+            if let Some(id) = id.filter(|_| !*is_counted)
+                && self.core.is_quiescent_for(purpose)
+            {
+                *is_counted = true;
+                pause.count_quiescent(id);
             }
         }
     }
@@ -640,9 +643,7 @@ impl CoreLoop {
         if mem::take(&mut actions.reload_listeners) {
             self.refresh_listeners();
         }
-        if let Some(mode) = actions.shutdown.take() {
-            (self.request_shutdown)(mode);
-        }
+        actions.shutdown.drain(..).for_each(&self.request_shutdown);
         self.fatal_error = self.fatal_error.take().or(actions.storage.fatal_error.take());
         self.actions = actions;
     }

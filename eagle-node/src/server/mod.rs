@@ -21,7 +21,7 @@
 //! | `progress_bar` | loading progress on a terminal |
 //! | `pool_repair` | restarts the server after a disk error, once the disk works again |
 //! | `restart` | replaces the process where only a start helps |
-//! | `shutdown` | the main thread's loop, and the steps of a shutdown |
+//! | `main_loop`, `shutdown` | the main thread's loop, and the steps of a shutdown |
 //!
 //! A *core* is a pinned thread that serves one shard and its own clients, and a *pool* is a shard's
 //! log file. The *mesh* carries messages between cores. With a *lender*, a thread runs a sleeping
@@ -33,6 +33,7 @@ mod http;
 mod job_error;
 pub(crate) mod jobs;
 pub(crate) mod launch;
+mod main_loop;
 mod offload_pool;
 mod pool_repair;
 pub mod preflight;
@@ -76,7 +77,7 @@ use crate::{
     config::{Config, PoolMode},
     core::{
         CoreConfig,
-        event::ShutdownMode,
+        event::ShutdownRequest,
         metrics::timing::Stopwatch,
         rpc::{message::PeerMessage, outbox::MESSAGE_BYTES_MAX},
     },
@@ -150,7 +151,7 @@ pub fn run(config: Config) -> Result<(), StartError> {
     signal::spawn_signal_thread(on_signal)
         .map_err(|error| StartError::System { operation: "start a thread", error })?;
     let initial = config.clone();
-    match ServerNode::start_with_channel(config, sender, receiver) {
+    match ServerNode::start(config, sender, receiver) {
         // Other cores may still use their pools, so only a new process can set them aside.
         Err(StartError::Damaged(message)) if restart::may_heal(&initial) => {
             Err(restart::restart_starting(RestartReason::Damage(message), &initial))
@@ -161,7 +162,7 @@ pub fn run(config: Config) -> Result<(), StartError> {
 
 /// A running node.
 #[derive(Debug)]
-pub struct ServerNode {
+struct ServerNode {
     addresses: Vec<ListenAddress>,
     handles: NodeHandles,
     waker: CoreWaker,
@@ -193,7 +194,7 @@ enum MainEvent {
     /// A signal requests a shutdown.
     Signal,
     /// A client requests a shutdown, or aborts one.
-    Shutdown(ShutdownMode),
+    Shutdown(ShutdownRequest),
     /// A core submits a job.
     BackgroundJob(SubmittedJob),
     /// A core is serving, on this thread.
@@ -245,33 +246,9 @@ fn start_services(
 }
 
 impl ServerNode {
-    /// Starts a node without handling signals. Port 0 means any free port.
-    ///
-    /// # Errors
-    /// The node could not start.
-    pub fn start(config: Config) -> Result<Self, StartError> {
-        let (sender, receiver) = mpsc::channel();
-        Self::start_with_channel(config, sender, receiver)
-    }
-
-    /// The addresses on which it listened at startup.
-    #[must_use]
-    pub fn addresses(&self) -> &[ListenAddress] {
-        &self.addresses
-    }
-
-    /// Returns a function that requests a shutdown from any thread.
-    pub fn shutdown_trigger(&self) -> impl Fn() + Send + use<> {
-        let sender = self.sender.clone();
-        move || {
-            // The receiver is only gone once the node has stopped.
-            let _ = sender.send(MainEvent::Shutdown(ShutdownMode::Orderly));
-        }
-    }
-
     /// Starts a node. In a cluster, the position recorder saves how far the pools are written, to
     /// detect a stale copy at the next start.
-    fn start_with_channel(
+    fn start(
         mut config: Config,
         sender: Sender<MainEvent>,
         receiver: Receiver<MainEvent>,
@@ -509,7 +486,7 @@ impl ServerNode {
 
     /// Waits until all cores serve. If one cannot, the others stop as well.
     fn wait_until_serving(&mut self) -> Result<(), StartError> {
-        let mut serving = 0;
+        let (mut serving, mut postponed) = (0, Vec::new());
         while serving < self.cores {
             match self.receiver.recv().expect("this thread has a sender") {
                 MainEvent::Serving(core, thread) => {
@@ -523,11 +500,12 @@ impl ServerNode {
                     self.waker.wake_all();
                     return Err(error);
                 }
-                MainEvent::Shutdown(_) | MainEvent::Signal => self.shutdown_trigger()(),
+                event @ (MainEvent::Shutdown(_) | MainEvent::Signal) => postponed.push(event),
                 MainEvent::BackgroundJob(job) => self.run_job(job),
                 MainEvent::CoreExited(Ok(())) => unreachable!("no core exits before shutdown"),
             }
         }
+        postponed.into_iter().for_each(|event| drop(self.sender.send(event)));
         Ok(())
     }
 

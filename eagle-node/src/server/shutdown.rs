@@ -1,23 +1,25 @@
-//! Graceful shutdown, driven by the main thread.
+//! Graceful shutdown. The main thread alone decides its steps; signals and clients only send it
+//! requests.
 //!
 //! ```text
-//!   SIGTERM, SHUTDOWN ─▶ a final snapshot, if there are save points
-//!     ├─▶ writes are paused until all replicas have caught up ───────────┐
-//!     │     └─▶ SHUTDOWN ABORT: the node resumes                         │
-//!     └─▶ no replica, SHUTDOWN NOW, shutdown-timeout 0 ──────────────────┴─▶ the cores drain ─▶ exit
+//!   SIGTERM, SHUTDOWN ─▶ a final snapshot ─▶ replicas catch up ─▶ the cores drain ─▶ exit
+//!                           │ it fails          │ SHUTDOWN ABORT
+//!                           └───────────────────┴─▶ the node resumes
 //! ```
 //!
-//! The primary of a cluster group first hands over to a replica ([`crate::cluster::driver`]).
+//! A later request joins the shutdown in progress. A failed snapshot refuses the requests that need
+//! it, and the shutdown goes on if any other is left. The options of `SHUTDOWN` have the same
+//! meaning as in Redis 7.2.
+//!
+//! The primary of a cluster group hands over to a replica ([`crate::cluster::driver`]). Any other
+//! primary pauses writes until its replicas have caught up. A replica does not wait for its own.
 //!
 //! Before the cores drain, forwarded clients get their last replies. Then the link to the primary
-//! ends, and everything received is applied. A replica does not wait for its own replicas. Finally
-//! the replication ID and offset are saved to a file ([`crate::datadir::backlog_file`]), from which
-//! the next start resumes.
+//! ends, and everything received is applied. Finally the replication ID and offset are saved to a
+//! file ([`crate::datadir::backlog_file`]), from which the next start resumes.
 //!
 //! A snapshot in progress is cancelled when the cores drain, and its file is removed. Replicas get
 //! `shutdown-timeout`, and then slow clients and the backup's last uploads each get it too.
-//!
-//! The options of `SHUTDOWN` have the same meaning as in Redis 7.2.
 //!
 //! A *core* is a thread that serves one shard; it *drains* by answering the requests that it has
 //! received. A *pool* is a shard's log file. A *group* is a primary with its replicas.
@@ -27,34 +29,26 @@ use std::{
     sync::{
         Arc,
         atomic::Ordering,
-        mpsc::{self, Receiver, RecvTimeoutError},
+        mpsc::{self, Receiver, TryRecvError},
     },
     thread,
     time::{Duration, Instant},
 };
 
-use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart};
+use super::ServerNode;
 use crate::{
-    audit::AuditTimer,
     config::PoolMode,
-    core::{event::ShutdownMode, idle::IDLE_TICK_US},
-    datadir::{contents, pool_names, run_record, scrub_file::ScrubFileWriter, snapshot},
+    core::event::{ShutdownOptions, ShutdownReply, ShutdownRequest},
+    datadir::{contents, run_record, snapshot},
     discovery::DiscoveryServer,
     file_ops,
     import::{
         known_files::KnownFiles,
         source::{has_imported_files, snapshot_paths},
     },
-    log,
-    os::{
-        allocator::HeapTrimmer,
-        host::{self, memory_monitor::MemoryMonitor},
-        signal,
-        start_error::StartError,
-        tls::loaded::TlsReloader,
-    },
+    os::signal,
     replication::primary::ReplEvent,
-    shared::{replication::acks::AckCounter, shutdown::RestartReason, snapshots::SnapshotState},
+    shared::{replication::acks::AckCounter, snapshots::FinalOutcome},
 };
 
 /// How often the replicas are asked for their offsets.
@@ -74,314 +68,240 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node waits for the snapshot thread to remove its file.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The progress of a shutdown.
+/// What a shutdown waits for.
 #[derive(Debug, Default)]
-struct ShutdownProgress {
-    /// The deadline of the current step. `None` if no shutdown is in progress.
-    deadline: Option<Instant>,
-    /// While waiting for the final snapshot: a client has asked for a shutdown even without it.
-    needs_no_snapshot: bool,
-    /// While waiting for a handover: receives whether a replica has taken over.
-    handover: Option<Receiver<bool>>,
-    /// While waiting for replicas: the last request for their offsets.
-    acks: Option<Arc<AckCounter>>,
-    /// Forwarded clients are getting their last replies.
-    awaits_forwarded: bool,
-    /// While waiting for the link to the primary: is notified when it has ended.
-    link_closed: Option<Receiver<()>>,
-    /// Everything received over the link was applied.
-    is_link_drained: bool,
-    /// When the cores started draining.
-    draining_since: Option<Instant>,
+enum ShutdownStep {
+    /// No shutdown is in progress.
+    #[default]
+    None,
+    /// The end of paused writes, busy scripts and other snapshots, before the final one.
+    BeforeSnapshot(SnapshotNeed),
+    /// The final snapshot.
+    Snapshot(SnapshotNeed),
+    /// The answer whether a replica has taken over.
+    Handover(Receiver<bool>),
+    /// The replicas, with writes paused. This is the last step that can be aborted.
+    Replicas { _request: Arc<AckCounter> },
+    /// The last replies to forwarded clients.
+    Forwarded,
+    /// The end of the link to the primary.
+    Link(Receiver<()>),
+    /// The cores, since this time.
+    Draining(Instant),
 }
 
-impl ShutdownProgress {
+/// How much a request needs a final snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum SnapshotNeed {
+    #[default]
+    None,
+    /// It is only for a Redis that may return to its files. The pools have all data.
+    Optional,
+    /// For `SAVE` or save points, as in Redis.
+    Required,
+    /// A pool is unlinked. The snapshot must begin after that was noticed, because writes continue
+    /// until then.
+    Rescue,
+}
+
+/// What decides about the final snapshot, besides the request.
+#[derive(Clone, Copy, Debug, Default)]
+struct SnapshotFacts {
+    is_loading: bool,
+    needs_rescue: bool,
+    can_save: bool,
+    has_save_points: bool,
+    may_move_back: bool,
+}
+
+impl SnapshotFacts {
+    fn need(self, options: ShutdownOptions) -> SnapshotNeed {
+        let is_wanted = options.save.unwrap_or(self.has_save_points);
+        if options.save == Some(false) || self.is_loading {
+            // As in Redis, partly loaded data is never saved: it would replace the loading file.
+            SnapshotNeed::None
+        } else if self.needs_rescue {
+            SnapshotNeed::Rescue
+        } else if is_wanted && (self.can_save || !options.is_signal) {
+            // After a disk error, a client gets an error, but a supervisor must be able to stop.
+            SnapshotNeed::Required
+        } else if self.can_save && self.may_move_back {
+            SnapshotNeed::Optional
+        } else {
+            SnapshotNeed::None
+        }
+    }
+}
+
+/// The progress of a shutdown.
+#[derive(Debug, Default)]
+pub(super) struct Shutdown {
+    step: ShutdownStep,
+    /// When the step ends in any case. A snapshot may take any amount of time.
+    deadline: Option<Instant>,
+    /// The requests that it serves, with the replies that their clients wait for.
+    requests: Vec<(ShutdownOptions, ShutdownReply)>,
+    /// The greatest need for which a snapshot has begun.
+    attempted: SnapshotNeed,
+    /// Writes are paused since before that.
+    is_snapshot_complete: bool,
+    is_saved: bool,
+    has_awaited_replicas: bool,
+    /// Everything received over the link was applied.
+    is_link_drained: bool,
+}
+
+impl Shutdown {
+    pub(super) fn is_in_progress(&self) -> bool {
+        !matches!(self.step, ShutdownStep::None)
+    }
+
+    /// How long the main thread may block.
+    pub(super) fn wait_limit(&self) -> Duration {
+        match self.step {
+            ShutdownStep::None => Duration::MAX,
+            ShutdownStep::Replicas { .. } | ShutdownStep::Draining(_) => ACK_POLL_INTERVAL,
+            _ => POLL_INTERVAL,
+        }
+    }
+
+    fn is_saving(&self) -> bool {
+        matches!(self.step, ShutdownStep::BeforeSnapshot(_) | ShutdownStep::Snapshot(_))
+    }
+
     fn is_overdue(&self) -> bool {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    /// Whether the cores have had time for everything but a busy script.
-    fn is_script_grace_over(&self) -> bool {
-        self.draining_since.is_some_and(|since| since.elapsed() >= BUSY_SCRIPT_GRACE)
+    fn has_request(&self, test: fn(&ShutdownOptions) -> bool) -> bool {
+        self.requests.iter().any(|(options, _)| test(options))
     }
 
-    /// How long the main thread may block.
-    fn wait_limit(&self) -> Duration {
-        let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
-        let left = self.deadline.map_or(Duration::MAX, left);
-        if self.link_closed.is_some() || self.awaits_forwarded || self.handover.is_some() {
-            left.min(POLL_INTERVAL)
-        } else if self.acks.is_some() || self.draining_since.is_some() {
-            left.min(ACK_POLL_INTERVAL)
-        } else {
-            left
-        }
+    fn enter(&mut self, step: ShutdownStep, timeout: Option<Duration>) {
+        (self.step, self.deadline) = (step, timeout.map(|timeout| Instant::now() + timeout));
     }
 }
 
 impl ServerNode {
-    /// Waits until a shutdown is requested and has completed. That takes at most `shutdown-timeout`
-    /// for replicas, and as long again for clients and for the backup.
-    ///
-    /// # Errors
-    /// A core has failed, or a write or sync of a pool.
-    pub fn wait(mut self) -> Result<(), StartError> {
-        let mut progress = ShutdownProgress::default();
-        let (mut exited_cores, mut last_refresh, mut is_saving) = (0, Instant::now(), false);
-        let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
-        let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
-        let mut tls_reloader = TlsReloader::new(last_refresh);
-        let mut audit_timer = AuditTimer::new(last_refresh);
-        let mut was_stopping = false;
-        while exited_cores < self.cores {
-            let event = self.next_event(self.wait_limit(&progress), &mut monitor);
-            was_stopping |= matches!(event, Ok(MainEvent::Signal));
-            match event {
-                Ok(event @ (MainEvent::Signal | MainEvent::Shutdown(ShutdownMode::Orderly)))
-                    if progress.deadline.is_none()
-                        && self.handles.shared.snapshots.awaits_final() =>
-                {
-                    progress.needs_no_snapshot |= self.needs_no_snapshot(&event);
-                    tracing::info!(
-                        "The last snapshot is being written. The server stops after it."
-                    );
-                }
-                Ok(event)
-                    if self.wants_snapshot(&event)
-                        && self.schedule_final_snapshot(&event, &progress) => {}
-                Ok(MainEvent::Signal) => self.start_shutdown(ShutdownMode::Orderly, &mut progress),
-                Ok(MainEvent::Shutdown(mode)) => self.start_shutdown(mode, &mut progress),
-                Ok(MainEvent::BackgroundJob(job)) => self.run_job(job),
-                Ok(MainEvent::Serving(..)) => {}
-                Ok(MainEvent::Loaded) => self.announce_ready(),
-                Ok(MainEvent::CoreExited(Ok(()))) => exited_cores += 1,
-                Ok(MainEvent::CoreExited(Err(error))) => return Err(self.restart_if_damaged(error)),
-                Err(RecvTimeoutError::Timeout) => self.probe_cores(),
-                Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
+    /// Starts, joins or aborts a shutdown.
+    pub(super) fn on_request(&mut self, request: ShutdownRequest, shutdown: &mut Shutdown) {
+        let ShutdownRequest { options, reply } = request;
+        let Some(options) = options else {
+            if shutdown.is_saving() || matches!(shutdown.step, ShutdownStep::Replicas { .. }) {
+                tracing::warn!("A client has cancelled the shutdown.");
+                self.resume(shutdown);
+                reply.accept_abort();
+            } else {
+                reply.refuse_abort();
             }
-            if last_refresh.elapsed() >= REFRESH_INTERVAL {
-                last_refresh = Instant::now();
-                self.refresh_status(&progress, &mut is_saving);
-                trimmer.poll(&self.handles.shared);
-                restart::review_oversized(&self.handles.shared);
-                self.pool_repair.poll(&self.handles.shared);
-                self.save_small_files();
-                tls_reloader.poll(&self.handles.shared, last_refresh);
-                audit_timer.poll(last_refresh);
-                log::report_losses();
-                scrub_file.iter_mut().for_each(|file| file.save_if_due(&self.handles.shared));
-            }
-            self.watch_cores();
-            self.stop_if_snapshot_fails(&mut progress);
-            self.restart_if_requested(&progress)?;
-            if !self.has_announced_ready {
-                // Its loading would never end.
-                self.check_storage()?;
-            }
-            let is_stopping = self.is_stopping(&progress);
-            if std::mem::replace(&mut was_stopping, is_stopping) && !is_stopping {
-                signal::on_shutdown_cancelled();
-                self.handles.shutdown.requesters.lock().iter_mut().for_each(|it| it.clear());
-            }
-            if !self.advance_shutdown(&mut progress, exited_cores) {
-                break;
-            }
+            return self.waker.wake_all();
+        };
+        shutdown.requests.push((options, reply));
+        if !shutdown.is_in_progress() {
+            tracing::warn!("User requested shutdown...");
+            self.handles.shared.is_stopping.store(true, Ordering::Release);
+            self.choose_step(shutdown);
+        } else if options.save == Some(true) && !shutdown.is_snapshot_complete {
+            // An earlier snapshot may lack the writes of this client.
+            shutdown.attempted = SnapshotNeed::None;
         }
-        self.save_small_files();
-        self.finish_shutdown(&progress);
-        self.check_storage()
     }
 
     /// Continues a shutdown, if there is one. Returns false if it gives up on the cores.
-    fn advance_shutdown(&mut self, progress: &mut ShutdownProgress, exited_cores: usize) -> bool {
-        if progress.handover.is_some() {
-            self.wait_for_handover(progress);
-        } else if progress.awaits_forwarded {
-            self.wait_for_forwarded(progress);
-        } else if progress.link_closed.is_some() {
-            self.wait_for_link(progress);
-        } else if progress.acks.is_some() {
-            self.wait_for_replicas(progress);
-        } else if progress.is_script_grace_over() && self.handles.shared.count_busy_scripts() > 0 {
-            tracing::warn!("A script is still running. What it has written is not kept.");
-            return false;
-        } else if progress.is_overdue() && exited_cores < self.cores {
-            tracing::warn!(
-                "Not all requests were answered within shutdown-timeout, exiting anyway"
-            );
-            return false;
+    pub(super) fn advance_shutdown(&mut self, shutdown: &mut Shutdown) -> bool {
+        let is_overdue = shutdown.is_overdue();
+        let is_immediate = shutdown.has_request(|options| options.is_immediate);
+        match &shutdown.step {
+            ShutdownStep::None => {}
+            &(ShutdownStep::BeforeSnapshot(need) | ShutdownStep::Snapshot(need))
+                if self.is_snapshot_prevented(need, shutdown) =>
+            {
+                self.handles.shared.snapshots.cancel_final();
+                self.on_snapshot_failed(need, shutdown);
+            }
+            &ShutdownStep::BeforeSnapshot(need) => self.try_begin_snapshot(need, shutdown),
+            &ShutdownStep::Snapshot(need) => self.wait_for_snapshot(need, shutdown),
+            ShutdownStep::Handover(_) | ShutdownStep::Replicas { .. } if is_immediate => {
+                self.choose_step(shutdown);
+            }
+            ShutdownStep::Handover(handover) => match handover.try_recv() {
+                // This node has replicated the new primary since, so that has all writes.
+                Ok(true) => self.choose_step(shutdown),
+                Err(TryRecvError::Empty) if !is_overdue => {}
+                _ => self.flush_replicas(shutdown),
+            },
+            ShutdownStep::Replicas { .. } => self.wait_for_replicas(shutdown),
+            ShutdownStep::Forwarded => self.wait_for_forwarded(shutdown),
+            ShutdownStep::Link(closed) => {
+                shutdown.is_link_drained = closed.recv_timeout(POLL_INTERVAL).is_ok();
+                if shutdown.is_link_drained || is_overdue {
+                    self.drain_cores(shutdown);
+                }
+            }
+            ShutdownStep::Draining(since) => {
+                let has_busy_script = self.handles.shared.count_busy_scripts() > 0;
+                if has_busy_script && since.elapsed() >= BUSY_SCRIPT_GRACE {
+                    tracing::warn!("A script is still running. What it has written is not kept.");
+                    return false;
+                } else if is_overdue {
+                    tracing::warn!(
+                        "Not all requests were answered within shutdown-timeout, exiting anyway"
+                    );
+                    return false;
+                }
+            }
         }
         true
     }
 
-    /// Whether an event is a `SHUTDOWN` with `NOSAVE` or `FORCE`.
-    fn needs_no_snapshot(&self, event: &MainEvent) -> bool {
-        let integrity = &self.handles.shared.integrity;
-        let flags = [&integrity.may_stop_unsaved, &integrity.is_stop_forced];
-        matches!(event, MainEvent::Shutdown(_)) && flags.iter().any(|it| it.load(Ordering::Acquire))
+    /// Begins the first step that the requests still need.
+    fn choose_step(&mut self, shutdown: &mut Shutdown) {
+        let needs = shutdown.requests.iter().map(|(options, _)| self.snapshot_need(*options));
+        if let Some(need) = needs.max().filter(|need| *need > shutdown.attempted) {
+            return self.prepare_snapshot(need, shutdown);
+        }
+        let timeout = self.shutdown_timeout();
+        self.supervisor.notify_stopping(timeout);
+        let cluster = self.job_context.cluster.as_ref();
+        if std::mem::replace(&mut shutdown.has_awaited_replicas, true)
+            || shutdown.has_request(|options| options.is_immediate)
+            || timeout.is_zero()
+        {
+            // The replies to forwarded clients need this node's acknowledgements.
+            self.discovery.iter().for_each(DiscoveryServer::stop_forwarding);
+            shutdown.enter(ShutdownStep::Forwarded, Some(timeout.max(DRAIN_MIN)));
+            self.wait_for_forwarded(shutdown);
+        } else if let Some(handover) = cluster.and_then(|it| it.start_shutdown_handover(timeout)) {
+            tracing::info!("A replica takes over before this node stops");
+            shutdown.enter(ShutdownStep::Handover(handover), Some(2 * timeout));
+        } else {
+            self.flush_replicas(shutdown);
+        }
     }
 
-    /// Begins such a shutdown once the final snapshot that it has waited for cannot succeed.
-    fn stop_if_snapshot_fails(&mut self, progress: &mut ShutdownProgress) {
+    /// Ends a shutdown that was aborted, or has no request left.
+    fn resume(&mut self, shutdown: &mut Shutdown) {
+        self.handles.shared.snapshots.cancel_final();
+        self.handles.shared.is_stopping.store(false, Ordering::Release);
+        signal::on_shutdown_cancelled();
+        self.handles.shutdown.requesters.lock().iter_mut().for_each(|it| it.clear());
+        self.handles.shutdown.for_shutdown.set(false);
+        std::mem::take(shutdown).requests.iter().for_each(|(_, reply)| reply.refuse());
+        self.waker.wake_all();
+        self.supervisor.notify_resumed();
+    }
+
+    fn snapshot_need(&self, options: ShutdownOptions) -> SnapshotNeed {
         let shared = &self.handles.shared;
-        let is_prevented = || shared.count_busy_scripts() > 0 || !shared.integrity.can_save();
-        if progress.needs_no_snapshot && (!self.is_stopping(progress) || is_prevented()) {
-            self.start_shutdown(ShutdownMode::Orderly, progress);
-        }
-    }
-
-    fn is_stopping(&self, progress: &ShutdownProgress) -> bool {
-        let snapshots = &self.handles.shared.snapshots;
-        progress.deadline.is_some() || snapshots.awaits_final() || snapshots.is_shutting_down()
-    }
-
-    /// How long the main thread may block. No event reports that the final snapshot has failed.
-    fn wait_limit(&self, progress: &ShutdownProgress) -> Duration {
-        let interval =
-            if self.is_saving_final_snapshot(progress) { POLL_INTERVAL } else { PROBE_INTERVAL };
-        interval.min(self.supervisor.ping_interval()).min(progress.wait_limit())
-    }
-
-    fn check_storage(&self) -> Result<(), StartError> {
-        let has_failed = self.handles.shared.integrity.has_storage_failed.load(Ordering::Acquire);
-        if has_failed { Err(StartError::StorageFailed) } else { Ok(()) }
-    }
-
-    /// Writes the small files that are behind the node's state.
-    fn save_small_files(&self) {
-        self.handles.shared.features.save_if_unsaved();
-        self.handles.shared.data_set.save_if_unsaved();
-        if let Err(error) = self.handles.shared.integrity.missing_keys.save() {
-            tracing::warn!("The list of damaged keys cannot be written: {error}");
-        }
-    }
-
-    /// Replaces this process if that remedies the error of a core.
-    fn restart_if_damaged(&self, error: StartError) -> StartError {
-        let shared = &self.handles.shared;
-        match error {
-            StartError::Damaged(message) if restart::may_heal(&shared.config().1) => {
-                let reason = RestartReason::Damage(message);
-                restart::restart_running(reason, shared, self.has_announced_ready)
-            }
-            error => error,
-        }
-    }
-
-    /// Replaces this process if a thread has asked for that, unless it is stopping anyway.
-    fn restart_if_requested(&self, progress: &ShutdownProgress) -> Result<(), StartError> {
-        let shared = &self.handles.shared;
-        match shared.restart.get() {
-            Some(reason) if progress.deadline.is_none() && !shared.snapshots.is_shutting_down() => {
-                Err(restart::restart_running(reason.clone(), shared, self.has_announced_ready))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Waits for an event, and measures the memory meanwhile.
-    fn next_event(
-        &self,
-        mut timeout: Duration,
-        monitor: &mut MemoryMonitor,
-    ) -> Result<MainEvent, RecvTimeoutError> {
-        loop {
-            let wait = monitor.poll(&self.handles.shared).min(timeout);
-            match self.receiver.recv_timeout(wait) {
-                Err(RecvTimeoutError::Timeout) if wait < timeout => timeout -= wait,
-                result => return result,
-            }
-        }
-    }
-
-    /// The last steps, after the cores have exited.
-    fn finish_shutdown(&mut self, progress: &ShutdownProgress) {
-        // Later writes are sent within the rest of shutdown-timeout.
-        while !self.handles.shared.replicas.is_stream_sent() && !progress.is_overdue() {
-            thread::sleep(POLL_INTERVAL);
-        }
-        if progress.is_link_drained {
-            self.save_replication_state();
-        }
-        if let Some(backup) = &self.backup {
-            let timeout = self.shutdown_timeout().max(DRAIN_MIN);
-            self.supervisor.notify_stopping(timeout);
-            backup.shut_down(timeout);
-            contents::record_final_snapshot(&self.handles.shared);
-        }
-        self.remove_unfinished_snapshot();
-        self.record_stop();
-        self.handles.listeners.load().remove_unix_socket();
-        if let Some(recorder) = &mut self.status_recorder {
-            recorder.record_stop();
-        }
-        tracing::warn!("EagleDB has stopped.");
-    }
-
-    fn probe_cores(&self) {
-        self.waker.send_latency_probe(self.handles.clock.mono_us());
-        // Idle cores would not tick often enough for such a watchdog.
-        if self.supervisor.ping_interval() < Duration::from_micros(2 * IDLE_TICK_US) {
-            self.waker.wake_all();
-        }
-    }
-
-    fn watch_cores(&mut self) {
-        let (heartbeat, shutdown) = (&self.handles.shared.heartbeat, &self.handles.shutdown);
-        self.supervisor.ping(heartbeat);
-        // Cores exit one by one, and then stop ticking.
-        if !shutdown.draining.load(Ordering::Acquire) {
-            self.watchdog.check(heartbeat, &shutdown.stuck_core_wakeups);
-        }
-    }
-
-    /// Refreshes the host's statistics, and reports progress to the terminal and the supervisor.
-    /// `is_saving` is whether the final snapshot was being written at the last call.
-    fn refresh_status(&mut self, progress: &ShutdownProgress, is_saving: &mut bool) {
-        host::refresh(&self.handles.shared);
-        self.report_progress();
         self.check_pool_names();
-        let was_saving = std::mem::replace(is_saving, self.is_saving_final_snapshot(progress));
-        if *is_saving {
-            // The final snapshot may take any amount of time.
-            self.supervisor.notify_stopping(SAVE_TIMEOUT_EXTENSION);
-        } else if was_saving && progress.deadline.is_none() {
-            self.supervisor.notify_resumed();
-        }
-    }
-
-    fn is_saving_final_snapshot(&self, progress: &ShutdownProgress) -> bool {
-        progress.deadline.is_none() && self.handles.shared.snapshots.is_shutting_down()
-    }
-
-    fn check_pool_names(&self) {
-        let shared = &self.handles.shared;
-        if self.pools.iter().any(|pools| pool_names::check(&pools.names, pools.dir(), shared)) {
-            self.waker.wake_all();
-        }
-    }
-
-    /// Whether an event requests a shutdown that needs a final snapshot: for save points, as in
-    /// Redis, for an unlinked pool, or for a Redis that may return to its files. `SHUTDOWN` takes
-    /// its own, as far as its core can know.
-    fn wants_snapshot(&self, event: &MainEvent) -> bool {
-        let shared = &self.handles.shared;
-        let needs_rescue = || {
-            self.check_pool_names();
-            shared.needs_rescue_snapshot()
+        let facts = SnapshotFacts {
+            is_loading: shared.loading.is_loading(),
+            needs_rescue: shared.needs_rescue_snapshot(),
+            can_save: shared.integrity.can_save(),
+            has_save_points: !shared.config().1.save.is_empty(),
+            may_move_back: self.may_move_back(),
         };
-        let can_save = || shared.integrity.can_save();
-        match event {
-            MainEvent::Signal => {
-                needs_rescue()
-                    || can_save() && (!shared.config().1.save.is_empty() || self.may_move_back())
-            }
-            MainEvent::Shutdown(ShutdownMode::Orderly | ShutdownMode::Immediate) => {
-                !shared.integrity.may_stop_unsaved.load(Ordering::Acquire)
-                    && (needs_rescue() || can_save() && self.may_move_back())
-            }
-            _ => false,
-        }
+        facts.need(options)
     }
 
     /// Whether a Redis may return to the folder, and would lack what only the pools have. That
@@ -394,114 +314,107 @@ impl ServerNode {
         self.pools.is_some() && is_standalone && !is_placed && has_imported_files(&config)
     }
 
-    /// Schedules a final snapshot. The node shuts down after it, or at once on a later SIGINT.
-    fn schedule_final_snapshot(&self, event: &MainEvent, progress: &ShutdownProgress) -> bool {
+    fn prepare_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+        tracing::warn!("Writing a last snapshot for the shutdown.");
+        shutdown.enter(ShutdownStep::BeforeSnapshot(need), None);
+        self.extend_stop_timeout(shutdown);
+        if self.is_snapshot_prevented(need, shutdown) {
+            return self.on_snapshot_failed(need, shutdown);
+        }
         let shared = &self.handles.shared;
-        // A rescue must begin after the deletion is noticed, because writes continue until then.
-        let is_outdated =
-            shared.needs_rescue_snapshot() && shared.snapshots.final_relies_on_pools();
-        let is_wanted = progress.deadline.is_none()
-            && (is_outdated || !shared.snapshots.is_shutting_down())
-            && !self.handles.shared.loading.is_loading();
-        if is_wanted {
-            self.cancel_snapshot();
-            tracing::warn!("Writing a last snapshot for the shutdown.");
-            // Without pools, writes after the snapshot would be lost. `NODE_HOLDER` means that the
-            // node itself holds the pause, not a client.
-            if self.handles.shared.config().1.pool == PoolMode::None
-                || self.handles.shared.integrity.has_unlinked_pool()
-                || self.may_move_back()
-            {
-                self.handles.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
-            }
-            // The pools have all data, so a snapshot only for Redis must not prevent a stop.
-            let is_optional = !shared.needs_rescue_snapshot() && shared.config().1.save.is_empty();
-            let is_forced = is_optional
-                || matches!(event, MainEvent::Shutdown(_))
-                    && shared.integrity.is_stop_forced.load(Ordering::Acquire);
-            shared.integrity.may_stop_unsaved.store(is_forced, Ordering::Release);
-            self.handles.shared.snapshots.schedule_final();
+        shared.snapshots.want_final();
+        self.cancel_snapshot();
+        // Without pools, writes after the snapshot would be lost.
+        if shared.config().1.pool == PoolMode::None
+            || shared.integrity.has_unlinked_pool()
+            || self.may_move_back()
+        {
+            self.handles.shutdown.for_shutdown.set(true);
+        }
+        self.waker.wake_all();
+    }
+
+    /// Whether the final snapshot cannot succeed, or `NOSAVE` must not wait for it. After a disk
+    /// error, only a rescue can succeed.
+    fn is_snapshot_prevented(&self, need: SnapshotNeed, shutdown: &Shutdown) -> bool {
+        let shared = &self.handles.shared;
+        need < SnapshotNeed::Rescue && !shared.integrity.can_save()
+            || shared.loading.is_loading()
+            || shared.count_busy_scripts() > 0
+                && shutdown.has_request(|options| options.save == Some(false))
+    }
+
+    fn try_begin_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+        let (shared, pause) = (&self.handles.shared, &self.handles.shutdown.for_shutdown);
+        shared.snapshots.in_progress().into_iter().for_each(|other| shared.snapshots.abort(other));
+        if (!pause.is_on() || pause.are_all_quiescent(self.cores))
+            && shared.count_busy_scripts() == 0
+            && shared.snapshots.begin_final(self.handles.clock.now().unix.0)
+        {
+            (shutdown.attempted, shutdown.is_snapshot_complete) = (need, pause.is_on());
+            shutdown.enter(ShutdownStep::Snapshot(need), None);
             self.waker.wake_all();
         }
-        is_wanted
     }
 
-    fn start_shutdown(&mut self, mode: ShutdownMode, progress: &mut ShutdownProgress) {
-        let timeout = self.shutdown_timeout();
-        match mode {
-            ShutdownMode::Abort if progress.acks.is_some() => {
-                tracing::warn!("A client has cancelled the shutdown.");
-                *progress = ShutdownProgress::default();
-                // That of a second request would lack the writes from now on.
-                if self.handles.shared.snapshots.is_writing_final() {
-                    self.cancel_snapshot();
-                }
-                self.handles.shared.snapshots.cancel_shutdown();
-                self.pause_writes(false);
-                self.supervisor.notify_resumed();
+    fn wait_for_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+        match self.handles.shared.snapshots.final_outcome() {
+            None => {}
+            Some(FinalOutcome::Postponed) => {
+                self.handles.shared.snapshots.want_final();
+                shutdown.enter(ShutdownStep::BeforeSnapshot(need), None);
             }
-            ShutdownMode::Immediate if progress.acks.is_some() || progress.handover.is_some() => {
-                self.stop_forwarding(progress);
-            }
-            ShutdownMode::Abort => {}
-            _ if progress.deadline.is_some() => {}
-            ShutdownMode::Orderly | ShutdownMode::Immediate => {
-                tracing::warn!("User requested shutdown...");
-                self.supervisor.notify_stopping(timeout);
-                let cluster = self.job_context.cluster.as_ref();
-                if mode == ShutdownMode::Immediate || timeout.is_zero() {
-                    self.stop_forwarding(progress);
-                } else if let Some(handover) =
-                    cluster.and_then(|cluster| cluster.start_shutdown_handover(timeout))
-                {
-                    tracing::info!("A replica takes over before this node stops");
-                    *progress = ShutdownProgress {
-                        handover: Some(handover),
-                        ..ShutdownProgress::default()
-                    };
-                    progress.deadline = Some(Instant::now() + 2 * timeout);
-                } else {
-                    self.flush_replicas(progress);
-                }
+            Some(FinalOutcome::Failed) => self.on_snapshot_failed(need, shutdown),
+            Some(FinalOutcome::Saved) => {
+                tracing::warn!("shutting down: the final snapshot is on disk");
+                shutdown.is_saved = true;
+                self.choose_step(shutdown);
             }
         }
     }
 
-    /// Continues the shutdown once a replica has taken over. This node has replicated it since, so
-    /// that replica has all writes.
-    fn wait_for_handover(&mut self, progress: &mut ShutdownProgress) {
-        let Some(handover) = &progress.handover else { return };
-        match handover.recv_timeout(POLL_INTERVAL) {
-            Ok(true) => self.stop_forwarding(progress),
-            Err(RecvTimeoutError::Timeout) if !progress.is_overdue() => {}
-            _ => self.flush_replicas(progress),
+    /// Refuses the requests that needed the snapshot. One that now needs a rescue gets that first.
+    fn on_snapshot_failed(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+        shutdown.attempted = shutdown.attempted.max(need);
+        let is_refused = |(options, _): &mut (ShutdownOptions, _)| {
+            let refused = SnapshotNeed::Required..=need.max(SnapshotNeed::Required);
+            !options.is_forced && refused.contains(&self.snapshot_need(*options))
+        };
+        let refused = Vec::from_iter(shutdown.requests.extract_if(.., is_refused));
+        if shutdown.requests.is_empty() {
+            tracing::warn!("The last snapshot failed, so the server keeps running.");
+            self.resume(shutdown);
+        } else {
+            tracing::warn!("The last snapshot failed. The shutdown is forced.");
+            self.choose_step(shutdown);
+        }
+        refused.iter().for_each(|(_, reply)| reply.refuse());
+        self.waker.wake_all();
+    }
+
+    /// Asks the supervisor for more time while the final snapshot is written.
+    pub(super) fn extend_stop_timeout(&mut self, shutdown: &Shutdown) {
+        if shutdown.is_saving() {
+            self.supervisor.notify_stopping(SAVE_TIMEOUT_EXTENSION);
         }
     }
 
     /// Waits for the replicas to catch up, if there are any.
-    fn flush_replicas(&mut self, progress: &mut ShutdownProgress) {
+    fn flush_replicas(&mut self, shutdown: &mut Shutdown) {
         let shared = &self.handles.shared;
         // On a replica, the pause would also stop the primary's stream halfway.
         if shared.replicas.acking_replicas() == 0 || !shared.config().1.replica.is_primary() {
-            return self.stop_forwarding(progress);
+            return self.choose_step(shutdown);
         }
         tracing::info!("Waiting for replicas to catch up, with writes paused.");
-        self.pause_writes(true);
-        let deadline = Some(Instant::now() + self.shutdown_timeout());
-        *progress = ShutdownProgress {
-            deadline,
-            acks: Some(self.request_replica_acks()),
-            ..ShutdownProgress::default()
-        };
+        self.handles.shutdown.for_shutdown.set(true);
+        self.waker.wake_all();
+        let step = ShutdownStep::Replicas { _request: self.request_replica_acks() };
+        shutdown.enter(step, Some(self.shutdown_timeout()));
     }
 
     fn shutdown_timeout(&self) -> Duration {
         Duration::from_secs(u64::from(self.handles.shared.config().1.shutdown_timeout_s))
-    }
-
-    fn pause_writes(&self, is_paused: bool) {
-        self.handles.shutdown.for_shutdown.set(is_paused);
-        self.waker.wake_all();
     }
 
     /// Requests the replicas' offsets. The required count can never be reached.
@@ -514,56 +427,31 @@ impl ServerNode {
     }
 
     /// Continues the shutdown once the replicas have caught up or timed out.
-    fn wait_for_replicas(&mut self, progress: &mut ShutdownProgress) {
+    fn wait_for_replicas(&mut self, shutdown: &mut Shutdown) {
         let replicas = &self.handles.shared.replicas;
         // Whether the pause of writes has taken effect on every core.
         let is_quiescent = self.handles.shutdown.for_shutdown.are_all_quiescent(self.cores);
-        if !(is_quiescent && replicas.are_all_caught_up() || progress.is_overdue()) {
-            progress.acks = Some(self.request_replica_acks());
+        if !(is_quiescent && replicas.are_all_caught_up() || shutdown.is_overdue()) {
+            shutdown.step = ShutdownStep::Replicas { _request: self.request_replica_acks() };
             return;
         }
         let (all, caught_up) = (replicas.acking_replicas(), replicas.caught_up_count());
         tracing::info!("Stopping with {caught_up} of {all} replicas caught up.");
-        self.supervisor.notify_stopping(self.shutdown_timeout());
-        self.stop_forwarding(progress);
-    }
-
-    /// Ends the input of forwarded clients. Their replies need this node's acknowledgements.
-    fn stop_forwarding(&mut self, progress: &mut ShutdownProgress) {
-        self.discovery.iter().for_each(DiscoveryServer::stop_forwarding);
-        let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
-        *progress =
-            ShutdownProgress { deadline, awaits_forwarded: true, ..ShutdownProgress::default() };
-        self.wait_for_forwarded(progress);
+        self.choose_step(shutdown);
     }
 
     /// Ends the link to the primary once forwarded clients have their replies.
-    fn wait_for_forwarded(&mut self, progress: &mut ShutdownProgress) {
-        if self.discovery.iter().any(DiscoveryServer::is_forwarding) && !progress.is_overdue() {
-            return;
-        }
-        let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
-        let link_closed = Some(self.job_context.replica_controller.shut_down());
-        *progress = ShutdownProgress { deadline, link_closed, ..ShutdownProgress::default() };
-    }
-
-    /// Continues the shutdown once everything received from the primary is applied.
-    fn wait_for_link(&mut self, progress: &mut ShutdownProgress) {
-        let Some(link) = &progress.link_closed else { return };
-        let ended = link.recv_timeout(POLL_INTERVAL);
-        if ended.is_ok() || progress.is_overdue() {
-            self.drain_cores(progress);
-            progress.is_link_drained = ended.is_ok();
+    fn wait_for_forwarded(&mut self, shutdown: &mut Shutdown) {
+        if !self.discovery.iter().any(DiscoveryServer::is_forwarding) || shutdown.is_overdue() {
+            let step = ShutdownStep::Link(self.job_context.replica_controller.shut_down());
+            shutdown.enter(step, Some(self.shutdown_timeout().max(DRAIN_MIN)));
         }
     }
 
     /// Lets the cores serve the received requests and exit.
-    fn drain_cores(&mut self, progress: &mut ShutdownProgress) {
+    fn drain_cores(&mut self, shutdown: &mut Shutdown) {
         let timeout = self.shutdown_timeout().max(DRAIN_MIN);
-        let now = Instant::now();
-        let deadline = Some(now + timeout);
-        *progress =
-            ShutdownProgress { deadline, draining_since: Some(now), ..ShutdownProgress::default() };
+        shutdown.enter(ShutdownStep::Draining(Instant::now()), Some(timeout));
         self.cancel_snapshot();
         self.job_context.loopback.close();
         self.handles.shutdown.draining.store(true, Ordering::Release);
@@ -571,6 +459,32 @@ impl ServerNode {
         if let Some(cluster) = &self.job_context.cluster {
             cluster.shut_down();
         }
+    }
+
+    /// The last steps, after the cores have exited.
+    pub(super) fn finish_shutdown(&mut self, shutdown: &Shutdown) {
+        // Later writes are sent within the rest of shutdown-timeout.
+        while !self.handles.shared.replicas.is_stream_sent() && !shutdown.is_overdue() {
+            thread::sleep(POLL_INTERVAL);
+        }
+        if shutdown.is_link_drained {
+            self.save_replication_state();
+        }
+        if let Some(backup) = &self.backup {
+            let timeout = self.shutdown_timeout().max(DRAIN_MIN);
+            self.supervisor.notify_stopping(timeout);
+            backup.shut_down(timeout);
+            if shutdown.is_saved {
+                contents::record_final_snapshot(&self.handles.shared);
+            }
+        }
+        self.remove_unfinished_snapshot();
+        self.record_stop();
+        self.handles.listeners.load().remove_unix_socket();
+        if let Some(recorder) = &mut self.status_recorder {
+            recorder.record_stop();
+        }
+        tracing::warn!("EagleDB has stopped.");
     }
 
     /// Whether all cores have exited with their data in their pools.
@@ -639,5 +553,36 @@ impl ServerNode {
             thread::sleep(POLL_INTERVAL);
         }
         snapshot::remove_unfinished(&self.handles.shared.config().1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SnapshotNeed as Need, *};
+
+    #[test]
+    fn the_final_snapshot_follows_from_the_request_and_the_node() {
+        // The columns are a signal, SHUTDOWN, SHUTDOWN SAVE and SHUTDOWN NOSAVE.
+        let plain = SnapshotFacts { can_save: true, ..SnapshotFacts::default() };
+        let saving = SnapshotFacts { has_save_points: true, ..plain };
+        let failed = SnapshotFacts { can_save: false, ..saving };
+        let (none, required) = (Need::None, Need::Required);
+        for (facts, needs) in [
+            (plain, [none, none, required]),
+            (saving, [required; 3]),
+            (failed, [none, required, required]),
+            (SnapshotFacts { needs_rescue: true, ..failed }, [Need::Rescue; 3]),
+            (SnapshotFacts { is_loading: true, needs_rescue: true, ..saving }, [none; 3]),
+            (
+                SnapshotFacts { may_move_back: true, ..plain },
+                [Need::Optional, Need::Optional, required],
+            ),
+        ] {
+            let requests = [(true, None), (false, None), (false, Some(true)), (false, Some(false))];
+            let found = requests.map(|(is_signal, save)| {
+                facts.need(ShutdownOptions { save, is_signal, ..ShutdownOptions::default() })
+            });
+            assert_eq!((&found[..3], found[3]), (&needs[..], none), "{facts:?}");
+        }
     }
 }

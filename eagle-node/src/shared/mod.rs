@@ -113,6 +113,8 @@ pub struct SharedState {
     pub program_bytes: AtomicU64,
     /// The pause that clients have asked for.
     pub client_pause: shutdown::ClientPause,
+    /// A shutdown is in progress.
+    pub(crate) is_stopping: AtomicBool,
     /// The cores' memory usage against `maxmemory`.
     pub budget: NodeMemoryBudget,
     /// Their usage against the physical budget.
@@ -339,6 +341,7 @@ impl SharedState {
             pool_usage: Arc::default(),
             victims: Arc::default(),
             client_pause: shutdown::ClientPause::default(),
+            is_stopping: AtomicBool::default(),
             loading: LoadingProgress::default(),
             pool_positions: pool_positions::PoolPositions::default(),
             key_journal: KeyJournal::default(),

@@ -22,43 +22,52 @@ pub(crate) enum RestartReason {
 }
 
 /// A request that all cores pause writes.
+///
+/// The upper half counts starts and ends, so it is odd during a pause. The lower half is the number
+/// of cores that are *quiescent* in that pause: they have finished the writes that were in
+/// progress. In one word, a core that has resumed cannot count for the next pause.
 #[derive(Debug, Default)]
-pub(crate) struct CorePause {
-    is_on: AtomicBool,
-    /// The number of cores that are paused, and have finished the writes that were in progress.
-    quiescent_cores: AtomicUsize,
-}
+pub(crate) struct CorePause(AtomicU64);
+
+/// One period for which a [`CorePause`] is on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PauseId(u64);
 
 impl CorePause {
+    /// The pause that is on.
+    #[inline]
+    pub(crate) fn id(&self) -> Option<PauseId> {
+        let changes = self.0.load(Ordering::Acquire) >> 32;
+        (changes & 1 == 1).then_some(PauseId(changes))
+    }
+
     pub(crate) fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Acquire)
+        self.id().is_some()
     }
 
     /// Starts or ends the pause. The cores see it when they are woken.
     pub(crate) fn set(&self, is_on: bool) {
-        self.is_on.store(is_on, Ordering::Release);
+        _ = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, |bits| {
+            (bits >> 32 & 1 != u64::from(is_on)).then_some(((bits >> 32) + 1) << 32)
+        });
     }
 
-    /// Counts a core as quiescent, or no longer so. Its earlier writes have been sent to the
-    /// replication thread.
-    pub(crate) fn count_quiescent(&self, is_quiescent: bool) {
-        if is_quiescent {
-            self.quiescent_cores.fetch_add(1, Ordering::AcqRel);
-        } else {
-            self.quiescent_cores.fetch_sub(1, Ordering::AcqRel);
-        }
+    /// Counts a core as quiescent. Its earlier writes have been sent to the replication thread.
+    pub(crate) fn count_quiescent(&self, id: PauseId) {
+        let count = |bits: u64| (bits >> 32 == id.0).then_some(bits + 1);
+        _ = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, count);
     }
 
     /// Whether all cores are quiescent.
     pub(crate) fn are_all_quiescent(&self, cores: usize) -> bool {
-        self.quiescent_cores.load(Ordering::Acquire) >= cores
+        self.0.load(Ordering::Acquire) as u32 as usize >= cores
     }
 }
 
 /// The shared state that coordinates the cores' shutdown and write pauses.
 #[derive(Debug, Default)]
 pub(crate) struct ShutdownState {
-    /// Before shutdown, until the replicas have caught up.
+    /// From before a final snapshot that must have all writes, or before the wait for replicas.
     pub(crate) for_shutdown: CorePause,
     /// Until one of this cluster node's replicas has taken over.
     pub(crate) for_handover: CorePause,
@@ -102,5 +111,24 @@ impl ClientPause {
     pub(crate) fn get(&self, now_us: u64) -> Option<(bool, u64)> {
         let bits = self.0.load(Ordering::SeqCst);
         (bits >> 1 > now_us).then_some((bits & 1 == 1, bits >> 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_core_only_counts_for_the_pause_that_it_has_seen() {
+        // It may have resumed writes between two pauses.
+        let pause = CorePause::default();
+        pause.set(true);
+        let first = pause.id().unwrap();
+        pause.count_quiescent(first);
+        pause.set(true);
+        assert!(pause.are_all_quiescent(1));
+        [false, true].into_iter().for_each(|is_on| pause.set(is_on));
+        pause.count_quiescent(first);
+        assert!(!pause.are_all_quiescent(1));
     }
 }

@@ -6,9 +6,10 @@
 //! ```
 //!
 //! Only one snapshot is in progress at a time. [`SnapshotState::begin`] atomically decides who
-//! starts it, so no core waits for another.
+//! starts it, so no core waits for another. The main thread begins the *final* snapshot of a
+//! shutdown, and core 0 makes its cut.
 
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The delay before a failed automatic snapshot is retried, in milliseconds.
 pub const RETRY_MS: u64 = 5_000;
@@ -23,19 +24,14 @@ pub struct SnapshotState {
     has_failed: AtomicBool,
     /// A snapshot should start as soon as none is in progress.
     is_scheduled: AtomicBool,
-    /// The scheduled snapshot is the final one: the node shuts down after it.
-    is_final_scheduled: AtomicBool,
-    /// The final snapshot is scheduled or in progress.
-    is_shutting_down: AtomicBool,
-    /// The snapshot in progress is the final one.
-    is_writing_final: AtomicBool,
-    /// A pool was known to be unlinked when the final snapshot began.
-    is_final_a_rescue: AtomicBool,
-    /// The *pause holder*: an ID of the client connection (or `NODE_HOLDER`) that wants the final
-    /// snapshot. Cores pause writes for it, because only that snapshot will remain. 0 for none.
-    pause_holder: AtomicU64,
-    /// How many cores have paused and are *quiescent*: no write is in progress.
-    quiescent_cores: AtomicU16,
+    /// Only the final snapshot may begin.
+    is_final_wanted: AtomicBool,
+    /// It has begun, and core 0 has not taken it yet.
+    awaits_final_cut: AtomicBool,
+    /// The numbers of the last final snapshot that has begun, that has failed, and that was saved.
+    final_begun: AtomicU64,
+    final_failed: AtomicU64,
+    final_saved: AtomicU64,
     /// The number of the snapshot that was aborted.
     aborted: AtomicU64,
     /// When the last snapshot started, in Unix milliseconds.
@@ -63,6 +59,15 @@ pub struct SnapshotState {
     /// The same count when the last successful snapshot started.
     writes_saved: AtomicU64,
     pub(crate) aof: AofRewriteState,
+}
+
+/// How the final snapshot has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FinalOutcome {
+    Saved,
+    Failed,
+    /// Its cut could not be made, for example because of a busy script.
+    Postponed,
 }
 
 /// The state of `BGREWRITEAOF` for the append-only files of a Redis, which snapshots replace.
@@ -101,25 +106,26 @@ impl AofRewriteState {
 }
 
 impl SnapshotState {
-    /// The holder ID of the node itself.
-    pub const NODE_HOLDER: u64 = u64::MAX;
-
-    /// Starts a snapshot, unless one is in progress. Returns its number.
+    /// Starts a snapshot, unless one is in progress or the final one is wanted. Returns its number.
     pub fn begin(&self, now_ms: u64) -> Option<u64> {
-        let number = self.begin_for_full_sync()?;
-        // A snapshot that a client has requested does not replace a scheduled final one.
-        self.is_scheduled
-            .fetch_and(self.is_final_scheduled.load(Ordering::Acquire), Ordering::Relaxed);
+        self.begin_for_full_sync().inspect(|_| self.reset_progress(now_ms))
+    }
+
+    fn reset_progress(&self, now_ms: u64) {
+        self.is_scheduled.store(false, Ordering::Relaxed);
         self.start_ms.store(now_ms, Ordering::Relaxed);
         self.writes_at_start.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
         self.pinned_peak.store(0, Ordering::Relaxed);
         self.keys_done.store(0, Ordering::Relaxed);
         self.keys_total.store(0, Ordering::Relaxed);
-        Some(number)
     }
 
-    /// Starts a snapshot for a full sync, unless one is in progress. It does not count as a save.
+    /// The same for a full sync. It does not count as a save.
     pub fn begin_for_full_sync(&self) -> Option<u64> {
+        if self.is_final_wanted.load(Ordering::Acquire) { None } else { self.take_number() }
+    }
+
+    fn take_number(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::Acquire);
         let started =
             self.started.compare_exchange(ended, ended + 1, Ordering::AcqRel, Ordering::Acquire);
@@ -133,9 +139,6 @@ impl SnapshotState {
 
     /// Cancels the snapshot in progress before any shard has fixed its point in time (the *cut*).
     pub fn cancel_before_cut(&self) {
-        self.is_shutting_down
-            .store(self.is_final_scheduled.load(Ordering::Acquire), Ordering::Relaxed);
-        self.is_writing_final.store(false, Ordering::Release);
         self.end_for_full_sync();
     }
 
@@ -168,15 +171,15 @@ impl SnapshotState {
             self.saves.fetch_add(1, Ordering::Relaxed);
             self.writes_saved
                 .store(self.writes_at_start.load(Ordering::Relaxed), Ordering::Relaxed);
-        } else if !self.is_final_scheduled.load(Ordering::Acquire) {
-            // If this was the final snapshot, the node keeps running.
-            self.is_shutting_down.store(false, Ordering::Relaxed);
+        }
+        if self.is_writing_final() {
+            let outcome = if is_saved { &self.final_saved } else { &self.final_failed };
+            outcome.store(self.started.load(Ordering::Acquire), Ordering::Release);
         }
         if !is_saved && self.aof.is_pending() {
             self.aof.set_failed(true);
         }
         self.aof.served.store(self.started.load(Ordering::Acquire), Ordering::Release);
-        self.is_writing_final.store(false, Ordering::Release);
         self.ended.store(self.started.load(Ordering::Acquire), Ordering::Release);
     }
 
@@ -194,7 +197,6 @@ impl SnapshotState {
 
     /// Schedules a snapshot for when none is in progress.
     pub fn schedule(&self) {
-        // Whoever starts the snapshot must also see whether it is the final one.
         self.is_scheduled.store(true, Ordering::Release);
     }
 
@@ -207,105 +209,62 @@ impl SnapshotState {
         }
     }
 
-    /// Schedules the final snapshot, after which the node shuts down.
-    pub fn schedule_final(&self) {
-        self.is_shutting_down.store(true, Ordering::Relaxed);
-        self.is_final_scheduled.store(true, Ordering::Release);
-        self.schedule();
+    /// Lets no snapshot begin before the final one.
+    pub(crate) fn want_final(&self) {
+        self.is_final_wanted.store(true, Ordering::Release);
     }
 
-    /// Whether the node shuts down after a snapshot that is scheduled or in progress.
-    #[must_use]
-    pub fn is_shutting_down(&self) -> bool {
-        self.is_shutting_down.load(Ordering::Relaxed)
+    /// Starts the final snapshot. Returns false if another is in progress.
+    pub(crate) fn begin_final(&self, now_ms: u64) -> bool {
+        let Some(number) = self.take_number() else { return false };
+        self.reset_progress(now_ms);
+        self.final_begun.store(number, Ordering::Release);
+        self.is_final_wanted.store(false, Ordering::Release);
+        self.awaits_final_cut.store(true, Ordering::Release);
+        true
     }
 
-    /// Marks the snapshot that has just started as the final one.
-    pub fn begin_final(&self, has_unlinked_pool: bool) {
-        self.is_final_a_rescue.store(has_unlinked_pool, Ordering::Relaxed);
-        self.is_shutting_down.store(true, Ordering::Relaxed);
-        self.is_writing_final.store(true, Ordering::Release);
+    /// The number of the final snapshot, if its cut is due. It is returned only once.
+    #[inline]
+    pub(crate) fn take_final(&self) -> Option<u64> {
+        let awaits = &self.awaits_final_cut;
+        (awaits.load(Ordering::Relaxed) && awaits.swap(false, Ordering::AcqRel))
+            .then(|| self.final_begun.load(Ordering::Acquire))
+    }
+
+    /// Gives up the final snapshot, if there is one.
+    pub(crate) fn cancel_final(&self) {
+        self.is_final_wanted.store(false, Ordering::Release);
+        match self.take_final() {
+            Some(_) => self.cancel_before_cut(),
+            None => self.abort(self.final_begun.load(Ordering::Acquire)),
+        }
+    }
+
+    /// How the final snapshot that has begun last has ended.
+    pub(crate) fn final_outcome(&self) -> Option<FinalOutcome> {
+        let number = self.final_begun.load(Ordering::Acquire);
+        self.has_ended(number).map(|_| {
+            if self.final_saved.load(Ordering::Acquire) == number {
+                FinalOutcome::Saved
+            } else if self.final_failed.load(Ordering::Acquire) == number {
+                FinalOutcome::Failed
+            } else {
+                FinalOutcome::Postponed
+            }
+        })
     }
 
     /// Whether the snapshot in progress is the final one.
     #[must_use]
     pub fn is_writing_final(&self) -> bool {
-        self.is_writing_final.load(Ordering::Acquire)
+        self.in_progress() == Some(self.final_begun.load(Ordering::Acquire))
     }
 
-    /// Whether the shutdown waits for a final snapshot that is not written yet.
+    /// Whether a shutdown waits for a final snapshot that is not written yet.
     #[must_use]
     pub fn awaits_final(&self) -> bool {
-        let is_wanted =
-            self.pause_holder().is_some_and(|pause_holder| pause_holder != Self::NODE_HOLDER);
-        is_wanted || self.is_writing_final() || self.is_final_scheduled.load(Ordering::Acquire)
-    }
-
-    /// Whether the final snapshot is on disk.
-    pub(crate) fn has_saved_final(&self) -> bool {
-        !self.is_final_scheduled.load(Ordering::Acquire)
-            && !self.is_writing_final()
-            && self.is_shutting_down()
-            && !self.has_failed()
-    }
-
-    /// Whether it is on disk, and has left later writes to the pools.
-    pub(crate) fn final_relies_on_pools(&self) -> bool {
-        self.has_saved_final() && !self.is_final_a_rescue.load(Ordering::Relaxed)
-    }
-
-    /// Cancels the shutdown.
-    pub fn cancel_shutdown(&self) {
-        self.is_shutting_down.store(false, Ordering::Relaxed);
-        self.pause_writes(0);
-    }
-
-    /// Makes the cores pause writes for the final snapshot that `pause_holder` wants. Replaces any
-    /// other holder.
-    pub fn pause_writes(&self, pause_holder: u64) {
-        self.pause_holder.store(pause_holder, Ordering::Release);
-    }
-
-    /// Lets the cores resume writes, unless there is another holder now.
-    pub fn resume_writes(&self, pause_holder: u64) {
-        // Another holder releases the pause itself.
-        let _ = self.pause_holder.compare_exchange(
-            pause_holder,
-            0,
-            Ordering::AcqRel,
-            Ordering::Acquire,
-        );
-    }
-
-    /// The holder for which cores must pause writes, if any.
-    #[must_use]
-    pub fn pause_holder(&self) -> Option<u64> {
-        Some(self.pause_holder.load(Ordering::Acquire)).filter(|pause_holder| *pause_holder > 0)
-    }
-
-    /// Counts a core that has become quiescent, or has resumed.
-    pub fn count_quiescent(&self, is_quiescent: bool) {
-        if is_quiescent {
-            self.quiescent_cores.fetch_add(1, Ordering::AcqRel);
-        } else {
-            self.quiescent_cores.fetch_sub(1, Ordering::AcqRel);
-        }
-    }
-
-    /// Whether a snapshot that starts now can be the final one: writes need not be paused, or all
-    /// cores are quiescent.
-    #[must_use]
-    pub fn can_be_final(&self, cores: u16) -> bool {
-        self.pause_holder().is_none() || self.quiescent_cores.load(Ordering::Acquire) >= cores
-    }
-
-    /// Whether the snapshot that starts now is the scheduled final one. Returns true only once.
-    pub fn take_final(&self) -> bool {
-        let is_final_scheduled = self.is_final_scheduled.swap(false, Ordering::AcqRel);
-        if is_final_scheduled {
-            self.is_scheduled.store(false, Ordering::Relaxed);
-        }
-        is_final_scheduled
+        self.is_final_wanted.load(Ordering::Acquire) || self.is_writing_final()
     }
 
     /// When the last successful snapshot was on disk, Unix milliseconds.
@@ -440,17 +399,22 @@ mod tests {
     }
 
     #[test]
-    fn final_snapshot_stays_due_after_other_saves() {
-        // A client's snapshot runs first and fails. The final one is still due. When that fails
-        // too, the node keeps running.
+    fn the_final_snapshot_is_next_and_keeps_its_own_outcome() {
+        // Those of clients before and after it do not count.
         let snapshots = SnapshotState::default();
-        snapshots.schedule_final();
         snapshots.begin(1000).unwrap();
-        snapshots.end(false, 2000);
-        assert!(snapshots.is_due(0, "", 0, 3000) && snapshots.is_shutting_down());
+        snapshots.want_final();
+        assert!(!snapshots.begin_final(1000));
+        snapshots.end(true, 2000);
+        assert!(snapshots.begin(2000).is_none() && snapshots.begin_final(2000));
+        assert_eq!((snapshots.take_final(), snapshots.take_final()), (Some(2), None));
+        assert_eq!(snapshots.final_outcome(), None);
+        snapshots.end(false, 3000);
         snapshots.begin(3000).unwrap();
-        assert!(snapshots.take_final() && !snapshots.take_final());
-        snapshots.end(false, 4000);
-        assert!(!snapshots.is_due(0, "", 0, 60_000) && !snapshots.is_shutting_down());
+        snapshots.end(true, 4000);
+        assert_eq!(snapshots.final_outcome(), Some(FinalOutcome::Failed));
+        assert!(snapshots.begin_final(4000));
+        snapshots.cancel_final();
+        assert_eq!((snapshots.take_final(), snapshots.in_progress()), (None, None));
     }
 }

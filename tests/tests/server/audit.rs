@@ -226,17 +226,15 @@ fn denials_and_failures_are_logged_without_mistyped_secrets() {
 #[test]
 fn commands_without_an_ordinary_reply_are_logged() {
     // Downloads, `MONITOR`, a client that kills itself, and each way to end the server.
-    for (last, how) in [
-        ("SHUTDOWN NOSAVE NOW", "outcome=ok"),
-        ("SHUTDOWN SAVE NOW", "outcome=started"),
-        ("DEBUG PANIC", "outcome=started"),
-    ] {
+    for last in ["SHUTDOWN NOSAVE NOW", "SHUTDOWN SAVE NOW", "DEBUG PANIC"] {
         let mut server = start("--pool none");
         let actions = ["SYNC", "PSYNC ? -1", "MONITOR", "CLIENT KILL TYPE normal SKIPME no", last];
         for action in actions {
             let mut client = RawClient::connect(server.address());
-            let (who, how) =
-                (identify(&mut client), if action == last { how } else { "outcome=ok" });
+            let (who, how) = (
+                identify(&mut client),
+                if action == last { "outcome=started" } else { "outcome=ok" },
+            );
             client.write(format!("{action}\r\n").as_bytes()).expect("the server reads");
             let line = format!("audit user=default {who} {how} action=\"{action}\"");
             assert!(server.wait_for_log(&line), "{line}: {}", server.log());

@@ -449,3 +449,77 @@ fn nosave_ends_a_stop_whose_snapshot_waits_for_a_script() {
     admin.send(&[b"SHUTDOWN", b"NOSAVE"]);
     assert!(server.wait(Duration::from_secs(60)).is_some(), "{}", server.log());
 }
+
+/// Starts a node whose next snapshot waits until the test opens the returned pipe. It then fails,
+/// because a pipe cannot be synced.
+fn start_with_held_snapshot() -> (ServerProcess, [RawClient; 3], PathBuf) {
+    let (node, _, data_dir) = start_filled_node(&["--shards", "2", "--save", "3600 1"]);
+    let pipe = data_dir.join("dump.rdb.new");
+    assert!(Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
+    let clients = [(); 3].map(|()| RawClient::connect(node.address()));
+    (node, clients, pipe)
+}
+
+fn await_shutdown_clients(conn: &mut RawClient, count: usize) {
+    wait_until("the requests have arrived", || {
+        text(&send_command(conn, "CLIENT LIST")).matches("cmd=shutdown").count() == count
+    });
+}
+
+fn drain_pipe(pipe: &Path) {
+    io::copy(&mut fs::File::open(pipe).expect("a pipe"), &mut io::sink()).expect("it is closed");
+}
+
+#[test]
+fn a_failed_snapshot_refuses_only_the_requests_that_need_it() {
+    // FORCE holds, whether a plain SHUTDOWN comes before or after it.
+    for requests in [["SHUTDOWN FORCE", "SHUTDOWN"], ["SHUTDOWN", "SHUTDOWN FORCE"]] {
+        let (mut node, mut clients, pipe) = start_with_held_snapshot();
+        for (at, request) in requests.into_iter().enumerate() {
+            clients[at].write(format!("{request}\r\n").as_bytes()).expect("the server reads");
+            await_shutdown_clients(&mut clients[2], at + 1);
+        }
+        drain_pipe(&pipe);
+        assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+        for (client, request) in clients.iter_mut().zip(requests) {
+            assert_eq!(client.reply().is_ok(), request == "SHUTDOWN", "{}", node.log());
+        }
+    }
+}
+
+#[test]
+fn abort_cancels_the_final_snapshot_and_refuses_all_requests() {
+    // Writes resume, and the next shutdown saves them.
+    let (mut node, [mut one, mut two, mut admin], pipe) = start_with_held_snapshot();
+    one.send(&[b"SHUTDOWN", b"FORCE"]);
+    two.send(&[b"SHUTDOWN", b"SAVE"]);
+    await_shutdown_clients(&mut admin, 2);
+    let mut reader = fs::File::open(pipe).expect("the snapshot has begun");
+    assert_eq!(send_command(&mut admin, "SHUTDOWN ABORT"), ok());
+    assert!([one, two].iter_mut().all(|it| matches!(it.reply(), Ok(RespValue::Error(_)))));
+    assert_eq!(send_command(&mut admin, "SET later text"), ok());
+    node.signal("TERM");
+    io::copy(&mut reader, &mut io::sink()).expect("the pipe is closed");
+    assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+    let options = ["--shards", "2", "--pool", "none", "--save", "3600 1"];
+    let node = ServerProcess::start_in(&eagledb_path(), &node.dir_handle(), &options);
+    assert_eq!(text(&send_command(&mut RawClient::connect(node.address()), "GET later")), "text");
+}
+
+#[test]
+fn shutdown_save_gets_its_snapshot_from_a_stop_that_had_none() {
+    // That stop is waiting for a replica, and NOW ends the wait.
+    let mut primary = ServerProcess::eagledb(&["--pool", "none", "--shutdown-timeout", "600"]);
+    let replica =
+        ServerProcess::eagledb(&["--replicaof", &format!("127.0.0.1 {}", primary.port())]);
+    let mut conn = RawClient::connect(primary.address());
+    assert_eq!(send_command(&mut conn, "SET key 1"), ok());
+    assert_eq!(send_command(&mut conn, "WAIT 1 0"), RespValue::Integer(1));
+    replica.signal("STOP");
+    assert_eq!(send_command(&mut conn, "SET key 2"), ok());
+    primary.signal("TERM");
+    assert!(primary.wait_for_log("Waiting for replicas to catch up"));
+    conn.send(&[b"SHUTDOWN", b"SAVE", b"NOW"]);
+    assert!(primary.wait(TIMEOUT).expect("it ends").success(), "{}", primary.log());
+    assert!(primary.dir().join("snapshots/dump.rdb").exists(), "{}", primary.log());
+}

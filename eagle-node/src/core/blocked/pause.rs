@@ -23,7 +23,7 @@
 
 use std::sync::atomic::Ordering;
 
-use eagle_resp::Args;
+use eagle_resp::Reply;
 use eagle_shard::spec::CommandSpec;
 
 use crate::{
@@ -35,14 +35,14 @@ use crate::{
         },
         cluster::slot_migration::has_frozen_slots,
         connection::{CloseState, Session, StopReason},
-        event::ShutdownMode,
+        dispatch::context::DispatchFlow,
+        event::{ShutdownOptions, ShutdownReply, ShutdownRequest},
         rpc::{link::ReportRequest, report::ReportPayload},
         transaction::fan_out::FanOutKind,
     },
-    engine::request::RequestMeta,
+    engine::request::RequestContext,
     origin::{ConnId, TurnTime},
     shared::heartbeat::ServiceFault,
-    table,
 };
 
 /// How long replies may wait for replicas during shutdown, in microseconds.
@@ -149,34 +149,6 @@ impl Core {
         is_quiescent
     }
 
-    /// Starts or ends the write pause that lets the final snapshot include every acknowledged
-    /// write.
-    fn update_final_snapshot_pause(&mut self, now: TurnTime) {
-        let (wants_pause, is_paused) = (
-            self.shared.snapshots.pause_holder().is_some(),
-            self.ongoing.pause.is_for(PausePurpose::FinalSnapshot),
-        );
-        if self.engine.draining || !wants_pause && !is_paused {
-            return;
-        }
-        self.release_stale_write_pause();
-        match (wants_pause, is_paused) {
-            (true, false) => {
-                self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now);
-            }
-            (false, true) => self.unpause(PausePurpose::FinalSnapshot, now),
-            _ => {}
-        }
-        let is_quiescent =
-            wants_pause && (self.ongoing.pause.is_counted_quiescent || self.has_finished_writes());
-        self.ongoing.pause.is_quiescent |= is_quiescent;
-        if std::mem::replace(&mut self.ongoing.pause.is_counted_quiescent, is_quiescent)
-            != is_quiescent
-        {
-            self.shared.snapshots.count_quiescent(is_quiescent);
-        }
-    }
-
     /// Checks whether this core is quiescent, and retries waiting commands, which may have timed
     /// out.
     pub(crate) fn poll_pause(&mut self, now: TurnTime) {
@@ -184,7 +156,6 @@ impl Core {
             self.acknowledge_pause(now);
             self.drain_local_messages(now);
         }
-        self.update_final_snapshot_pause(now);
         if self.engine.draining {
             self.drop_unreplicated_replies(now);
         }
@@ -279,12 +250,6 @@ impl Core {
         self.ongoing.parked.add_client(event, session, StopReason::Paused);
     }
 
-    /// Whether the node is waiting for its replicas before it shuts down.
-    #[must_use]
-    pub fn is_shutdown_awaiting_replicas(&self) -> bool {
-        self.ongoing.pause.is_for(PausePurpose::Shutdown)
-    }
-
     /// At shutdown, drops the paused commands and refuses further writes, because another server
     /// may have taken over.
     pub(crate) fn drop_paused_commands(&mut self) {
@@ -300,52 +265,47 @@ impl Core {
         }
     }
 
-    /// Handles a client's `SHUTDOWN`. Success is signaled by closing the connection. If the
-    /// shutdown is aborted, the client gets an error.
-    pub fn record_shutdown_requester(&mut self, session: &mut Session, mode: ShutdownMode) {
-        if self.may_abort_shutdown(mode) {
-            let meta = RequestMeta::internal(table::spec_by_name("shutdown"));
-            let context = meta.with_args(Args::EMPTY, TurnTime::default());
-            // It awaits no responses, and only keeps a place for the error reply.
-            let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, false);
-            self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
-        } else {
-            session.close_after_replies();
-            self.close_at_exit(session.conn);
-        }
+    /// Passes a client's `SHUTDOWN` to the main thread. The client waits for the outcome.
+    pub(crate) fn request_shutdown(
+        &mut self,
+        session: &mut Session,
+        context: &RequestContext<'_>,
+        options: Option<ShutdownOptions>,
+    ) -> DispatchFlow {
+        let reply = ShutdownReply::default();
+        let kind = FanOutKind::AwaitShutdown(reply.clone());
+        let fan_out = self.begin_fan_out(session, context, kind, 0, true);
+        self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
+        self.ongoing.pause.shutdown_requesters.extend(options.map(|_| session.conn));
+        self.shutdown.push(ShutdownRequest { options, reply });
+        DispatchFlow::Stop
     }
 
-    /// Whether a shutdown waits for replicas, so that a client can abort it.
-    pub(crate) fn may_abort_shutdown(&self, mode: ShutdownMode) -> bool {
-        mode == ShutdownMode::Orderly
-            && !self.engine.draining
-            && self.shared.replicas.acking_replicas() > 0
-    }
-
-    /// Lets a client that is being closed see that only when the data folder is final, because a
+    /// Whether a client must see its connection close only when the data folder is final, because a
     /// script may copy it next.
-    pub(crate) fn close_at_exit(&mut self, conn: ConnId) {
-        self.ongoing.pause.shutdown_requesters.push(conn);
-    }
-
-    /// Whether that applies to a client.
     pub(crate) fn is_closed_at_exit(&self, conn: ConnId) -> bool {
         self.ongoing.pause.shutdown_requesters.contains(&conn)
     }
 
-    /// Completes pending `SHUTDOWN` commands, when the node shuts down or the shutdown is aborted.
-    pub(crate) fn reply_to_shutdowns(&mut self, is_shutting_down: bool) {
-        for parked in self.ongoing.parked.take(WakeOn::Shutdown) {
-            let ParkedEntry::Command(index) = parked else { continue };
-            let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            if is_shutting_down {
-                self.kill_client(fan_out.conn, false);
-                self.close_at_exit(fan_out.conn);
-            } else {
-                let line = b"-ERR Errors trying to SHUTDOWN. Check logs.\r\n";
-                self.end_fan_out(&fan_out, line.to_vec());
-            }
+    /// Ends `SHUTDOWN` once it has a reply. Success is signaled by closing the connection.
+    pub(crate) fn finish_shutdown_request(&mut self, index: u32, result: Option<Result<(), &str>>) {
+        if result.is_none() && !self.engine.draining {
+            return self.ongoing.parked.add_command(WakeOn::Shutdown, index);
         }
+        let fan_out = self.ongoing.fan_outs.remove(index as usize);
+        let mut reply = Vec::new();
+        if let Some(result) = result {
+            self.ongoing.pause.shutdown_requesters.retain(|conn| *conn != fan_out.conn);
+            let mut writer = Reply::new(&mut reply, fan_out.meta.protocol);
+            match result {
+                Ok(()) => writer.ok(),
+                Err(line) => writer.error_line(line),
+            }
+        } else {
+            // `true`: its earlier replies are sent first.
+            self.kill_client(fan_out.conn, true);
+        }
+        self.end_fan_out(&fan_out, reply);
     }
 
     /// Ends the pauses that have timed out, or all of them if `all`.

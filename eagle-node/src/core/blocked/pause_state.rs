@@ -27,10 +27,8 @@ pub enum PausePurpose {
     Client,
     /// `DEBUG SLEEP`.
     Sleep,
-    /// The node waits for its replicas before it shuts down.
+    /// The node takes its final snapshot, or waits for its replicas before it shuts down.
     Shutdown,
-    /// A node without persistence is taking its final snapshot.
-    FinalSnapshot,
     /// The node is handing over to a cluster replica, to which clients are then redirected.
     Handover,
     /// `FAILOVER` waits until a replica has all writes.
@@ -48,11 +46,9 @@ pub struct PauseState {
     pub(super) quiescence_waiters: Vec<(ReportRequest, u64)>,
     /// All commands started before the pause have finished, and the pause was acknowledged.
     pub(super) is_quiescent: bool,
-    /// This core is counted as quiescent for the final snapshot.
-    pub(super) is_counted_quiescent: bool,
     /// The node is shutting down. Paused writes will never be executed.
     pub(super) is_shutting_down: bool,
-    /// The clients whose `SHUTDOWN` has succeeded.
+    /// The clients whose `SHUTDOWN` has not been refused.
     pub(super) shutdown_requesters: Vec<ConnId>,
     /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
     pub(super) replica_wait_since_us: Option<u64>,

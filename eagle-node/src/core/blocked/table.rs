@@ -34,9 +34,7 @@ pub(crate) enum WakeOn {
     SearchEnds,
     /// Each turn checks whether the command's snapshot has ended.
     SnapshotEnds,
-    /// No snapshot is in progress, so the final one can start.
-    FinalSnapshot,
-    /// The node shuts down, or the shutdown is aborted.
+    /// Each turn checks whether the node shuts down, or `SHUTDOWN` has a reply.
     Shutdown,
 }
 

@@ -83,8 +83,6 @@ pub enum StopReason {
     Paused,
     /// Its write waits for a search (`core::search::isolation`).
     AwaitsSearch,
-    /// The current snapshot has to end first.
-    AwaitsSnapshot,
     /// It is about to move to another core ([`crate::core::moves`]).
     Leaving,
     /// It has moved here, and waits until this core has the scripts of its previous one.

@@ -127,6 +127,7 @@ impl Core {
             }
             StartOutcome::BackgroundJob(task) => self.start_job(session, context, task, author),
             StartOutcome::Snapshot(after) => self.begin_snapshot(session, context, after),
+            StartOutcome::Shutdown(options) => self.request_shutdown(session, context, options),
         }
     }
 }

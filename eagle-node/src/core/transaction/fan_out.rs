@@ -32,6 +32,7 @@ use crate::{
         call::{MergeCall, NodeHandler},
         connection::{Session, StopReason},
         dispatch::context::DispatchFlow,
+        event::ShutdownReply,
         jobs::MigratedKeys,
         moves::pins,
         offload::OffloadState,
@@ -42,10 +43,7 @@ use crate::{
             report::{CoreReport, ReportPayload},
         },
         search::SearchFanOut,
-        transaction::{
-            coordinator::{TransactionState, all_shards::merge_scan_parts},
-            snapshot::PendingSnapshot,
-        },
+        transaction::coordinator::{TransactionState, all_shards::merge_scan_parts},
     },
     engine::{
         durability::commit_gate::DurablePosition,
@@ -78,8 +76,10 @@ pub(crate) enum FanOutKind {
     },
     /// The coordinator drives it through its stages ([`crate::core::transaction::coordinator`]).
     Coordinated(Box<TransactionState>),
-    /// The client waits for its snapshot to finish.
-    AwaitSnapshot(PendingSnapshot),
+    /// The client waits for the snapshot with this number to finish.
+    AwaitSnapshot(u64),
+    /// The client has sent `SHUTDOWN`.
+    AwaitShutdown(ShutdownReply),
     /// The shards respond to the queries of a search.
     Search(Box<SearchFanOut>),
     /// All cores delete documents of an index for this client
@@ -478,9 +478,8 @@ impl Core {
             FanOutKind::Search(_) => core.advance_search(index, now),
             FanOutKind::DropDocuments(_) => core.advance_index_drop(index, now),
             FanOutKind::Offload(_) => core.advance_offload(index, now),
-            FanOutKind::AwaitSnapshot(pending_snapshot) => {
-                core.finish_save(index, *pending_snapshot);
-            }
+            FanOutKind::AwaitSnapshot(number) => core.finish_save(index, *number),
+            FanOutKind::AwaitShutdown(reply) => core.finish_shutdown_request(index, reply.get()),
             other => unreachable!("it has a single step: {other:?}"),
         });
     }

@@ -17,14 +17,13 @@
 //! While a script is past `busy-reply-threshold`, clients' snapshot commands are refused. An
 //! automatic snapshot starts once the script has finished.
 //!
-//! The final snapshot of a node without persistence is the only copy of its data. So writes are
-//! paused from before it starts until the node exits ([`crate::core::blocked::pause`]).
+//! Core 0 makes the cut of the final snapshot, which the main thread begins for a shutdown.
 //!
 //! `#cut` is the internal command that makes the cut. The command that takes a snapshot is a
 //! *fan-out*, a command that awaits other cores, and `index` identifies it. A core is `draining`
 //! while the node shuts down.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use eagle_pmem::{LogPosition, test_hooks::sizes};
 use eagle_resp::Reply;
@@ -34,9 +33,9 @@ use crate::{
     core::{
         Core,
         blocked::table::WakeOn,
-        connection::{Session, StopReason},
+        connection::Session,
         dispatch::context::DispatchFlow,
-        event::{CoreActions, ShutdownMode},
+        event::CoreActions,
         locks::LockedKeys,
         transaction::{
             coordinator::multi_step::MultiStepCommand,
@@ -45,9 +44,8 @@ use crate::{
     },
     engine::durability::commit_gate::{DurabilityLevel, DurablePosition},
     engine::request::RequestContext,
-    origin::{ConnId, NO_CLIENT, TurnTime},
+    origin::TurnTime,
     script::library::LibrarySet,
-    shared::snapshots::SnapshotState,
     table,
 };
 
@@ -76,13 +74,6 @@ pub enum AfterSnapshot {
     NoAction,
     /// Reply to the client.
     Reply,
-    /// Shut the node down.
-    ShutDown {
-        /// Whether the shutdown waits for replicas.
-        mode: ShutdownMode,
-        /// The node also exits if the snapshot fails.
-        is_forced: bool,
-    },
 }
 
 /// A snapshot that a command takes.
@@ -104,29 +95,9 @@ impl Core {
         if self.has_busy_scripts() {
             return session.reply_error(self.busy_script_message());
         }
-        let (snapshots, is_final) =
-            (&self.shared.snapshots, matches!(after, AfterSnapshot::ShutDown { .. }));
-        if is_final && self.engine.shard.config().is_memory_only {
-            snapshots.pause_writes(self.pause_holder_id(session.conn));
-        }
-        // A final snapshot waits until paused writes have finished on all cores.
-        let may_start = !is_final || snapshots.can_be_final(self.cores);
-        let Some(number) = may_start.then(|| snapshots.begin(now.unix.0)).flatten() else {
-            if is_final {
-                // As in Redis, the final snapshot aborts the one in progress.
-                if !snapshots.is_writing_final() {
-                    snapshots.in_progress().into_iter().for_each(|number| snapshots.abort(number));
-                }
-                let parked = &mut self.ongoing.parked;
-                parked.add_client(WakeOn::FinalSnapshot, session, StopReason::AwaitsSnapshot);
-                return DispatchFlow::Wait;
-            }
+        let Some(number) = self.shared.snapshots.begin(now.unix.0) else {
             return session.reply_error("ERR Background save already in progress");
         };
-        if is_final {
-            // This core accepts writes until its own copy of the flag is set.
-            snapshots.begin_final(self.engine.storage.has_unlinked_pool);
-        }
         let kind = self.snapshot_transaction(PendingSnapshot { number, after });
         let fan_out = self.begin_fan_out(session, context, kind, 0, true);
         self.advance_fan_out(fan_out, now);
@@ -140,30 +111,32 @@ impl Core {
         if self.id.0 != 0 || self.engine.draining || self.engine.is_node_loading() {
             return;
         }
-        let (number, after) = if replicas.is_full_sync_requested() {
-            let Some(number) = snapshots.begin_for_full_sync() else { return };
-            replicas.begin_full_sync(number);
-            (number, AfterSnapshot::NoAction)
+        let (interval_s, started_ms) = (config.snapshot_interval_s, self.shared.started_unix_ms);
+        let number = if replicas.is_full_sync_requested() {
+            snapshots.begin_for_full_sync().inspect(|number| replicas.begin_full_sync(*number))
         } else {
-            let started_ms = self.shared.started_unix_ms;
-            let is_due = snapshots.can_be_final(self.cores)
-                && snapshots.is_due(
-                    config.snapshot_interval_s,
-                    &config.save,
-                    started_ms,
-                    now.unix.0,
-                );
-            let Some(number) = is_due.then(|| snapshots.begin(now.unix.0)).flatten() else {
-                return;
-            };
-            let is_final = snapshots.take_final();
-            let is_forced = self.shared.integrity.may_stop_unsaved.load(Ordering::Acquire);
-            let after = AfterSnapshot::ShutDown { mode: ShutdownMode::Orderly, is_forced };
-            if is_final {
-                snapshots.begin_final(self.shared.integrity.has_unlinked_pool());
-            }
-            (number, if is_final { after } else { AfterSnapshot::NoAction })
+            let is_due = snapshots.is_due(interval_s, &config.save, started_ms, now.unix.0);
+            is_due.then(|| snapshots.begin(now.unix.0)).flatten()
         };
+        number.into_iter().for_each(|number| self.cut_without_client(number, now));
+    }
+
+    /// Makes the cut of the final snapshot, if that is due.
+    #[inline]
+    pub(crate) fn cut_final_snapshot(&mut self, now: TurnTime) {
+        if self.id.0 == 0
+            && let Some(number) = self.shared.snapshots.take_final()
+        {
+            if self.shared.loading.is_loading() {
+                return self.shared.snapshots.cancel_before_cut();
+            }
+            self.cut_without_client(number, now);
+        }
+    }
+
+    #[cold]
+    fn cut_without_client(&mut self, number: u64, now: TurnTime) {
+        let after = AfterSnapshot::NoAction;
         let kind = self.snapshot_transaction(PendingSnapshot { number, after });
         let fan_out = self.ongoing.fan_outs.add_internal("bgsave", &[b"bgsave"], kind);
         self.advance_fan_out(fan_out, now);
@@ -196,11 +169,8 @@ impl Core {
         if has_failed {
             self.shared.snapshots.abort(number);
         }
-        // A shutdown may be forced, and ends its pause of writes if it is not.
-        if matches!(after, AfterSnapshot::ShutDown { .. })
-            || after == AfterSnapshot::Reply && !has_failed
-        {
-            let fan_out = FanOut { kind: FanOutKind::AwaitSnapshot(pending_snapshot), ..fan_out };
+        if after == AfterSnapshot::Reply && !has_failed {
+            let fan_out = FanOut { kind: FanOutKind::AwaitSnapshot(number), ..fan_out };
             let index = self.ongoing.fan_outs.insert(fan_out) as u32;
             self.ongoing.parked.add_command(WakeOn::SnapshotEnds, index);
             return None;
@@ -212,12 +182,6 @@ impl Core {
     /// finished snapshot.
     pub(crate) fn poll_snapshot(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.wake_parked(WakeOn::SnapshotEnds, now);
-        if self.ongoing.parked.has(WakeOn::FinalSnapshot)
-            && self.shared.snapshots.in_progress().is_none()
-            && self.shared.snapshots.can_be_final(self.cores)
-        {
-            self.wake_parked(WakeOn::FinalSnapshot, now);
-        }
         let Some(number) = self.engine.shard.snapshot_in_progress() else {
             return;
         };
@@ -271,35 +235,6 @@ impl Core {
         }
     }
 
-    /// The node-wide ID of a local client that has requested a final snapshot, and so *holds* the
-    /// write pause.
-    fn pause_holder_id(&self, conn: ConnId) -> u64 {
-        let generation = u64::from(conn.generation) & 0xffff;
-        (u64::from(self.id.0) + 1) << 48 | generation << 32 | u64::from(conn.index)
-    }
-
-    /// Ends the write pause for a final snapshot that will never start, because its client on this
-    /// core has disconnected or moved on.
-    pub(crate) fn release_stale_write_pause(&self) {
-        let snapshots = &self.shared.snapshots;
-        let Some(holder) = snapshots.pause_holder() else { return };
-        let is_local = holder >> 48 == u64::from(self.id.0) + 1;
-        if !is_local
-            || snapshots.in_progress().is_some()
-            || self.ongoing.parked.has(WakeOn::SnapshotEnds)
-        {
-            return;
-        }
-        let waits = |session: &Session| {
-            self.pause_holder_id(session.conn) == holder
-                && (matches!(session.stop_reason, StopReason::AwaitsSnapshot | StopReason::Barrier)
-                    || session.lists.is_backlogged)
-        };
-        if !self.sessions().any(waits) {
-            snapshots.resume_writes(holder);
-        }
-    }
-
     /// Adds this core's writes since the last call to the node's counter.
     pub(crate) fn publish_write_count(&mut self) {
         let writes = self.engine.shard.stats.writes;
@@ -317,11 +252,7 @@ impl Core {
     }
 
     /// Replies to a client if its snapshot has finished.
-    pub(crate) fn finish_save(
-        &mut self,
-        index: u32,
-        PendingSnapshot { number, after }: PendingSnapshot,
-    ) {
+    pub(crate) fn finish_save(&mut self, index: u32, number: u64) {
         let ended = self.shared.snapshots.has_ended(number);
         let Some(is_saved) = ended.or(self.engine.draining.then_some(false)) else {
             return self.ongoing.parked.add_command(WakeOn::SnapshotEnds, index);
@@ -329,41 +260,10 @@ impl Core {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let mut reply = Vec::new();
         let mut writer = Reply::new(&mut reply, fan_out.meta.protocol);
-        match (is_saved, after) {
-            (_, AfterSnapshot::ShutDown { mode, is_forced }) if is_saved || is_forced => {
-                if is_saved {
-                    tracing::warn!("shutting down: the final snapshot is on disk");
-                } else {
-                    tracing::warn!("The last snapshot failed. The shutdown is forced.");
-                }
-                if self.shared.snapshots.pause_holder().is_some() {
-                    // Writes stay paused, whether or not the client waits for the shutdown.
-                    self.shared.snapshots.pause_writes(SnapshotState::NODE_HOLDER);
-                }
-                if is_forced && fan_out.conn != NO_CLIENT {
-                    // A later request may have cleared it.
-                    self.shared.integrity.is_stop_forced.store(true, Ordering::Release);
-                }
-                self.begin_shutdown(mode);
-                if fan_out.conn != NO_CLIENT && self.may_abort_shutdown(mode) {
-                    let fan_out = FanOut { kind: FanOutKind::Reports, ..fan_out };
-                    let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-                    return self.ongoing.parked.add_command(WakeOn::Shutdown, index);
-                }
-                self.kill_client(fan_out.conn, true);
-                self.close_at_exit(fan_out.conn);
-            }
-            (true, _) => writer.ok(),
-            (false, AfterSnapshot::ShutDown { .. }) => {
-                tracing::warn!("The last snapshot failed, so the server keeps running.");
-                let holder = match fan_out.conn {
-                    NO_CLIENT => SnapshotState::NODE_HOLDER,
-                    conn => self.pause_holder_id(conn),
-                };
-                self.shared.snapshots.resume_writes(holder);
-                writer.error_line("ERR Errors trying to SHUTDOWN. Check logs.");
-            }
-            (false, _) => writer.error_line("ERR the snapshot failed; the log says why"),
+        if is_saved {
+            writer.ok();
+        } else {
+            writer.error_line("ERR the snapshot failed; the log says why");
         }
         self.end_fan_out(&fan_out, reply);
     }

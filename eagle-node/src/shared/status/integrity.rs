@@ -26,11 +26,6 @@ pub(crate) struct NodeIntegrity {
     pub(crate) is_pool_unlinked: AtomicBool,
     /// A failed pool has refused a part of a transaction, whose other parts may be in memory.
     pub(crate) has_partial_transaction: AtomicBool,
-    /// The last `SHUTDOWN` had `FORCE`.
-    pub(crate) is_stop_forced: AtomicBool,
-    /// The stop may lose the data of such a pool: it has `NOSAVE`, or it has `FORCE` and has begun
-    /// its one attempt to save that data.
-    pub(crate) may_stop_unsaved: AtomicBool,
     /// A sync of the cluster's state file has failed.
     pub(crate) has_cluster_file_failed: AtomicBool,
     /// The backup waits for a snapshot that may lack damaged keys.
