@@ -93,11 +93,25 @@ pub(super) fn save(trial: &Trial) {
     let mut node = trial.filled_node(0, "");
     fs::write(node.path("data/dump.rdb"), "foreign").unwrap();
     let wanted = node.contents().unwrap();
-    trial.plan.armed(|| node.await_with_restarts("a snapshot", |node| node.call("SAVE").is_ok()));
+    let saves = |node: &TrialNode<'_>| {
+        // A start refuses that file, and tells the operator to move it.
+        if node.log().contains("was put here") {
+            drop(fs::rename(node.path("data/dump.rdb"), node.path("data/moved")));
+        }
+        node.call("SAVE").is_ok()
+    };
+    trial.plan.armed(|| node.await_with_restarts("a snapshot", saves));
     node.await_recovery();
     node.kill();
-    let mut files = fs::read_dir(node.path("data")).unwrap().map(|entry| entry.unwrap().path());
-    assert!(files.any(|path| fs::read(path).is_ok_and(|bytes| bytes == b"foreign")));
+    let files = Vec::from_iter(fs::read_dir(node.path("data")).unwrap().flatten());
+    assert!(files.iter().any(|file| fs::read(file.path()).is_ok_and(|bytes| bytes == b"foreign")));
+    // Without pools, it only starts in a folder that has none.
+    for file in files {
+        let name = file.file_name().into_string().unwrap();
+        if name.starts_with("shard-") || name == "eagle.pools" {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
     node.options = format!("{NO_POOL} --load-snapshot snapshots/dump.rdb");
     node.restart();
     node.assert_has(&wanted);
