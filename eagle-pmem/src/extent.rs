@@ -407,7 +407,7 @@ impl ExtentTable {
         // Otherwise a writer that frees extents steadily would keep the purge going forever, and
         // every page that it writes would be a fresh one.
         self.is_purging = false;
-        let spares_allocated = self.should_save_allocated(count as usize);
+        let (spares_allocated, len) = (self.should_save_allocated(count as usize), self.len());
         let index = if count == 1 && spares_allocated {
             self.take_outside_gap(|all| {
                 all.take_hole().or_else(|| all.grow(1)).or_else(|| all.take_allocated())
@@ -428,6 +428,7 @@ impl ExtentTable {
                 .or_else(|| self.grow(count))
                 .or_else(|| self.take_adjacent_free(count))?
         };
+        self.note_assumed_space(index..index + count, self.len() > len);
         Some(self.start_run(index, count, kind, version_base, synced))
     }
 

@@ -79,6 +79,7 @@ const READ_TAG: u32 = 5 << 24;
 const COLD_TAG: u32 = 6 << 24;
 const STAGE_TAG: u32 = 7 << 24;
 const RETRY_TAG: u32 = 8 << 24;
+const ALLOCATE_TAG: u32 = 9 << 24;
 /// Masks the kind of an operation, from [`SYNC_TAG`] upwards. The lower bits are the index of a
 /// write's piece.
 const KIND_MASK: u32 = !0 << 24;
@@ -122,6 +123,8 @@ pub(super) struct PoolIo {
     /// The file of the stage, which the core keeps open.
     pub(super) stage_file: Option<RawFd>,
     is_growing_stage: bool,
+    /// The number of [`StorageOp::Allocate`] in flight.
+    allocations: u32,
     /// The approximate size of the node's data if it has replicas, and otherwise 0.
     pub(super) replicated_bytes: u64,
     /// Whether a growth writes zeros: on persistent memory, and if all replies wait for syncs.
@@ -269,6 +272,7 @@ impl PoolIo {
             growth_file,
             stage_file: None,
             is_growing_stage: false,
+            allocations: 0,
             replicated_bytes: 0,
             plain_writes,
             plain_writes_synced,
@@ -343,6 +347,10 @@ impl PoolIo {
                 self.punch_next(ring);
             }
             StorageOp::Grow(ranges) => self.start_growth(ranges, ring, faults),
+            StorageOp::Allocate(range) => {
+                self.allocations += 1;
+                ring.allocate(ALLOCATE_TAG, self.growth_file.as_raw_fd(), &range);
+            }
             StorageOp::GrowStage(range) => {
                 self.is_growing_stage = true;
                 ring.allocate(STAGE_TAG, self.stage_file.expect("only a file grows"), &range);
@@ -411,6 +419,8 @@ impl PoolIo {
                 self.is_growing_stage = false;
                 self.finished.push_back((StorageOpKind::GrowStage, result.map(drop)));
             }
+            // If it has failed, the writes to the range report that.
+            ALLOCATE_TAG => self.allocations -= 1,
             RETRY_TAG => self.write.as_mut().expect("a write pauses").in_flight -= 1,
             READ_TAG => return self.scrub_reader.on_completion(result, ring),
             _ => self.piece_completed(operation as usize, result),
@@ -454,6 +464,7 @@ impl PoolIo {
             && self.sync.is_none()
             && self.growth.is_none()
             && !self.is_growing_stage
+            && self.allocations == 0
             && self.punch.is_none();
         has_no_writes && self.scrub_reader.is_idle() && self.cold_reader.is_idle()
     }

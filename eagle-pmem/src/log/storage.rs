@@ -182,6 +182,14 @@ impl Log {
         Some(ranges)
     }
 
+    /// The byte range of an open extent that lies in assumed space. The caller allocates it without
+    /// changing its contents. Appends to its rest need no admission, and would otherwise find a
+    /// disk full that has filled up since.
+    #[inline]
+    pub fn next_allocation(&mut self) -> Option<Range<u64>> {
+        self.extents.next_allocation().filter(|_| self.file.is_some())
+    }
+
     /// Whether the file is still new and empty. It has nothing to delete, so it needs no reserve.
     fn defers_growth(&self) -> bool {
         self.extents.in_use() == 0

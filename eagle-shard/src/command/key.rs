@@ -265,7 +265,9 @@ fn rename(shard: &mut Shard, call: &mut Call<'_>, scope: &mut LinkScope<'_>) -> 
     let (db, key) = (call.db, first_key_at(shard, call, 1)?);
     let new = shard.key(call.arg(2)?);
     if scope.is_dry_run || !scope.includes(key.bytes) {
-        return TypeRelations::all().try_for_each(|it| (it.relink.run)(shard, call, scope));
+        let mut all = TypeRelations::all();
+        return shard
+            .complete_command(|shard| all.try_for_each(|it| (it.relink.run)(shard, call, scope)));
     }
     let replaces = !call.spec.traits.contains(CommandTraits::NO_OVERWRITE);
     let old = shard.find_destination((db, key), (db, new), call.now);
@@ -285,7 +287,8 @@ fn rename(shard: &mut Shard, call: &mut Call<'_>, scope: &mut LinkScope<'_>) -> 
             shard.notify_overwrite(db, new, old);
         }
         if let Some(relations) = relations {
-            result = result.and_then(|()| (relations.relink.run)(shard, call, scope));
+            let relink = |shard: &mut Shard| (relations.relink.run)(shard, call, scope);
+            result = result.and_then(|()| shard.complete_command(relink));
             shard.log.end_group();
         }
         result?;

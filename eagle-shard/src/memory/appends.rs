@@ -104,6 +104,15 @@ impl Shard {
         (self.space.must_finish, self.space.fails_by_restart) = (must_finish, fails_by_restart);
     }
 
+    /// Runs the rest of a command that has changed something. It may use the space that
+    /// [`Self::prepare_space_for_step`] has found for it, and the margin.
+    pub(crate) fn complete_command<T>(&mut self, rest: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.space.must_finish, true);
+        let result = rest(self);
+        self.space.must_finish = before;
+        result
+    }
+
     /// Reserves space for the tombstones of all that a write command names.
     pub(crate) fn reserve_for_command(&mut self, call: &Call<'_>) -> Result<(), Error> {
         self.begin_write_command(call.spec);

@@ -190,6 +190,12 @@ impl Shard {
     /// # Errors
     /// They would take space from the margin.
     pub(crate) fn prepare_space_for_step(&mut self, bytes: usize) -> Result<(), Error> {
+        self.prepare_space_for_records(RecordSizes { bytes, longest: 0 })
+    }
+
+    /// The same for records of any length. Long ones leave gaps at the ends of extents.
+    pub(crate) fn prepare_space_for_records(&mut self, sizes: RecordSizes) -> Result<(), Error> {
+        let (bytes, longest) = (sizes.bytes, saturate(sizes.longest));
         if self.config.is_memory_only || self.space.fails_by_restart || bytes == 0 {
             return Ok(());
         }
@@ -198,7 +204,7 @@ impl Shard {
         if self.log.fits_open_extent(bytes + 2 * self.space.promised_bytes) {
             return Ok(());
         }
-        let write = WriteSize { bytes, ..WriteSize::short(SpaceClass::MayGrow) };
+        let write = WriteSize { bytes, longest, ..WriteSize::short(SpaceClass::MayGrow) };
         self.log.verify_assumed_space(self.extents_for(write));
         self.update_free_space();
         let needed = self.extents_for(write) + self.extents_kept(write.class);

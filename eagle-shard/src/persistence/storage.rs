@@ -171,6 +171,12 @@ impl Shard {
         self.log.next_growth()
     }
 
+    /// A file range in use to allocate in the background.
+    #[inline]
+    pub fn next_allocation(&mut self) -> Option<Range<u64>> {
+        self.log.next_allocation()
+    }
+
     /// File ranges to return to the file system in the background, by punching holes. Returns
     /// `None` from then until [`Shard::on_punched`] is called.
     pub fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {

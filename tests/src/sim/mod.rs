@@ -668,6 +668,7 @@ impl SimNode {
                 }
                 StorageOp::Sync => self.files[core].end_sync(),
                 StorageOp::GrowStage(_) => unreachable!("a simulated stage has its full size"),
+                StorageOp::Allocate(_) => unreachable!("a simulated log has no file"),
                 StorageOp::Grow(ranges) | StorageOp::Punch(ranges) => {
                     let bytes = ranges.iter().map(|range| range.end - range.start).sum();
                     if io_kind == StorageOpKind::Punch {
@@ -728,7 +729,7 @@ impl SimNode {
                 self.syncs[core] += 1;
                 self.files[core].start_sync();
             }
-            StorageOp::Grow(_) | StorageOp::Punch(_) | StorageOp::GrowStage(_) => {}
+            _ => {}
         }
         let due = self.random_due_turn();
         self.storage[core].push(PendingIo { action, due });
@@ -791,7 +792,7 @@ fn completion_kind(action: &StorageOp) -> StorageOpKind {
     match action {
         StorageOp::Write { .. } => StorageOpKind::Write,
         StorageOp::Sync => StorageOpKind::Sync,
-        StorageOp::Grow(_) => StorageOpKind::Grow,
+        StorageOp::Grow(_) | StorageOp::Allocate(_) => StorageOpKind::Grow,
         StorageOp::Punch(_) => StorageOpKind::Punch,
         StorageOp::GrowStage(_) => StorageOpKind::GrowStage,
     }

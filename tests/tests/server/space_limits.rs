@@ -1,7 +1,7 @@
 //! What fits a limit on memory or disk space is accepted, and what does not is refused without a
 //! restart.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _};
 
 use eagle_resp::RespValue;
 use eagle_shard::spec::{CommandRoute, MultiKeyPlan};
@@ -92,6 +92,47 @@ fn samples_are_refused_if_their_rules_would_outgrow_other_shards() {
     let samples = String::from_iter((1..20_000).map(|nth| format!(" s {nth}0 {nth}.1")));
     assert!(run_lines(&mut client, [format!("TS.MADD{samples}")].into_iter()).contains("OOM"));
     assert_eq!(client.text("TS.ADD s 1 1"), "1");
+}
+
+#[test]
+fn a_series_is_renamed_with_all_its_rules_or_not_at_all() {
+    // Each destination stores the new name. With `{s}`, the series stays on its shard.
+    for (shards, tag) in [("1", ""), ("4", "{s}"), ("4", "{d}")] {
+        let server = ServerProcess::eagledb(&["--shards", shards]);
+        let limit = Rlimit { current: Some(12 << 20), maximum: Some(12 << 20) };
+        prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+        let mut client = connect(&server);
+        let rules = (0..64 * shards.parse::<u32>().expect("a number")).flat_map(|nth| {
+            [format!("TS.CREATE {nth}"), format!("TS.CREATERULE s {nth} AGGREGATION sum 10")]
+        });
+        assert_eq!(run_lines(&mut client, ["TS.CREATE s".into()].into_iter().chain(rules)), "OK");
+        for kb in (20..200).rev().step_by(10) {
+            let name = format!("{tag}{}", "n".repeat(kb << 10));
+            let is_renamed = client.text(&format!("RENAME s {name}")) == "OK";
+            assert_eq!(client.text("EXISTS s") == "0", is_renamed, "{shards} {tag}: {kb} KB");
+            if is_renamed {
+                assert!(kb < 190 && client.text("TS.INFO 63").contains(&name));
+                break;
+            }
+        }
+        assert_eq!(client.text("EXISTS s"), "0", "a short name fits");
+    }
+}
+
+#[test]
+fn the_rest_of_an_extent_beyond_the_allocated_space_is_allocated() {
+    // Later writes to it need no admission, so they must succeed after the disk has filled up.
+    let server = ServerProcess::eagledb(&["--shards", "1", "--pool", "file"]);
+    let mut client = connect(&server);
+    let pool = || fs::metadata(server.dir().join("shard-00.pool")).expect("a pool");
+    assert_eq!(client.text("SET first 1"), "OK");
+    wait_until("the pool has spare extents", || pool().len() > 4 << 20);
+    assert_eq!(client.text(&format!("SADD set {}", "v".repeat(12 << 20))), "1");
+    assert_eq!(client.text("WAITAOF 1 0 0").trim_matches(['[', ']']).get(..1), Some("1"));
+    wait_until("it has no hole", || {
+        let pool = pool();
+        pool.len() % (1 << 20) == 8192 && pool.blocks() * 512 >= pool.len()
+    });
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub enum StorageOp {
     Sync,
     /// Allocate these ranges of the storage, in order. They then read as zeros. None is in use.
     Grow(Vec<Range<u64>>),
+    /// Allocate this range, whose contents stay. No completion is reported.
+    Allocate(Range<u64>),
     /// Punch holes for these ranges. None is in use.
     Punch(Vec<Range<u64>>),
     /// Allocate this range at the end of the stage's file.

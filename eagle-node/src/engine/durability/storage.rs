@@ -39,9 +39,11 @@
 //!   retries, first with a smaller increment.
 //! - If hole punching fails, the file retains the space.
 
+mod resize;
+
 use std::{ops::Range, sync::atomic::Ordering};
 
-use eagle_pmem::{LogPosition, Stage, SyncTicket};
+use eagle_pmem::{LogPosition, SyncTicket};
 
 use crate::{
     config::SyncMode,
@@ -73,10 +75,6 @@ const SYNC_FOR_SPACE_US: u64 = 50_000;
 const WRITE_EVERY_US: u64 = 1_000_000;
 /// The delay before retrying a write that failed for lack of space.
 const WRITE_RETRY_US: u64 = 100_000;
-/// The delay before retrying a failed growth.
-const GROW_RETRY_US: u64 = 1_000_000;
-/// The same while the space that is reserved for deletes is used up.
-const GROW_RETRY_URGENT_US: u64 = 50_000;
 /// A write or sync that replies wait for is reported as hung after this long.
 const HUNG_AFTER_US: u64 = 500_000;
 
@@ -495,32 +493,6 @@ impl ShardEngine {
         }
     }
 
-    /// Grows the pool and the stage ahead of demand, and returns unused space to the file system.
-    fn resize_file(&mut self, now: TurnTime, actions: &mut StorageActions) {
-        let storage = &mut self.storage;
-        if !storage.is_growing
-            && now.mono_us >= storage.grow_retry_us
-            && let Some(ranges) = self.shard.next_growth()
-        {
-            storage.is_growing = true;
-            actions.pool.push(StorageOp::Grow(ranges));
-        }
-        if !storage.is_growing_stage
-            && let Some(range) = self.shard.stage_mut().and_then(Stage::next_growth)
-        {
-            storage.is_growing_stage = true;
-            actions.pool.push(StorageOp::GrowStage(range));
-        }
-        if !storage.is_punching
-            && !self.draining
-            && let Some(ranges) = self.shard.next_punch()
-        {
-            storage.is_punching = true;
-            storage.punching_bytes = ranges.iter().map(|range| range.end - range.start).sum();
-            actions.pool.push(StorageOp::Punch(ranges));
-        }
-    }
-
     /// Handles the completion of a storage operation.
     ///
     /// # Errors
@@ -631,52 +603,6 @@ impl ShardEngine {
         self.storage.stats.commits += 1;
         self.storage.stats.latency.record_us(us);
         self.record_latency(LatencyEvent::Commit, us, now);
-    }
-
-    fn on_growth_done(&mut self, now: TurnTime, result: Result<(), i32>) {
-        let storage = &mut self.storage;
-        storage.is_growing = false;
-        let reason = match result {
-            Ok(()) => match self.shard.on_grown() {
-                Ok(()) => {
-                    storage.cannot_grow = false;
-                    return;
-                }
-                Err(error) => error.to_string(),
-            },
-            // The next attempt is smaller, and may succeed at once.
-            Err(_) if self.shard.on_growth_failed() => return,
-            Err(code) => os_error(code).to_string(),
-        };
-        eagle_pmem::reached!("pool_growth_failed");
-        if storage.stats.growths_failed == 0 {
-            tracing::warn!(
-                "The pool of shard {} cannot grow: {reason}. Writes that need space are refused. \
-                 Reads and deletes work. Free disk space, or delete keys: writes then resume \
-                 automatically.",
-                self.id.0
-            );
-        }
-        storage.stats.growths_failed += 1;
-        storage.cannot_grow = true;
-        let pause_us =
-            if self.shard.lacks_delete_reserve() { GROW_RETRY_URGENT_US } else { GROW_RETRY_US };
-        storage.grow_retry_us = now.mono_us + pause_us;
-    }
-
-    fn on_punch_done(&mut self, result: Result<(), i32>) {
-        let storage = &mut self.storage;
-        storage.is_punching = false;
-        self.shard.on_punched(result.is_ok());
-        match result {
-            Ok(()) => storage.stats.punched_bytes += storage.punching_bytes,
-            Err(code) => tracing::warn!(
-                "The pool of shard {} cannot return free space to the file system: {}. It keeps \
-                 its size until the next start.",
-                self.id.0,
-                os_error(code)
-            ),
-        }
     }
 
     /// Publishes the unsynced ranges of a failed pool, once no operation can change the file.

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `#summary key` | what other shards need to know about the key |
 //! | `#linked keys key... dry count argument... [key summary]...` | `[reply, wanted, updates]` |
-//! | `#prepare-updates key bytes` | OK, if the shard of the key has that much space |
+//! | `#prepare-updates key bytes longest` | OK, if the shard of the key has that much space |
 //! | `#update key change` | OK |
 //!
 //! `#linked` gets its shard's keys, whether it is a dry run, the command, and the keys of other
@@ -14,6 +14,7 @@
 
 use std::sync::LazyLock;
 
+use eagle_pmem::RecordSizes;
 use eagle_resp::{Args, Reply};
 
 use crate::{
@@ -65,14 +66,15 @@ pub static READ_WITH_LINKS: CommandSpec = CommandSpec {
     ..WRITE_WITH_LINKS
 };
 
-/// `#prepare-updates key bytes`
+/// `#prepare-updates key bytes longest`
 pub static PREPARE_UPDATES: CommandSpec = CommandSpec {
     name: "#prepare-updates",
-    syntax: "key bytes:integer",
-    arity: 3,
+    syntax: "key bytes:integer longest:integer",
+    arity: 4,
     run: CommandRunner::Shard(|shard, call| {
-        let bytes = u32::try_from(args::integer(call.arg(2)?)?).unwrap_or(u32::MAX);
-        shard.prepare_space_for_step(bytes as usize).map(|()| call.reply.ok())
+        let size = |at| args::integer(call.arg(at)?).map(|it| it.clamp(0, 1 << 32) as usize);
+        let sizes = RecordSizes { bytes: size(2)?, longest: size(3)? };
+        shard.prepare_space_for_records(sizes).map(|()| call.reply.ok())
     }),
     ..SUMMARIZE
 };
@@ -89,7 +91,9 @@ pub static UPDATE_LINKED: CommandSpec = CommandSpec {
         (update_of(call)?.plan)(shard, call, &mut LinkScope::default())
     }),
     run: CommandRunner::Shard(|shard, call| {
-        (update_of(call)?.run)(shard, call, &mut LinkScope::default())
+        shard.complete_command(|shard| {
+            (update_of(call)?.run)(shard, call, &mut LinkScope::default())
+        })
     }),
     ..SUMMARIZE
 };

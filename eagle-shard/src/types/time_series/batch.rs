@@ -296,7 +296,9 @@ pub(super) fn run(
     if !scope.wanted.is_empty() {
         result = Err(Error::Message(LINKS_CHANGED));
     } else if scope.is_dry_run {
-        result = result.and_then(|()| shard.prepare_space_for_step(changes.sizes().bytes));
+        // `RENAME` first writes the new name, which its longest change contains too.
+        let sizes = changes.sizes();
+        result = result.and_then(|()| shard.prepare_space_for_records(sizes.with(sizes.longest)));
     } else if !call.spec.writes() {
         shard.find_for_read(db, first_key_at(shard, call, 1)?, call.now);
     } else if result.is_ok() {

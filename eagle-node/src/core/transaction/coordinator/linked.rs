@@ -18,6 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use eagle_pmem::RecordSizes;
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     command::internal::linked::{
@@ -240,9 +241,10 @@ pub(super) async fn run(
     } else {
         vec![(keys[0].0, args)]
     };
-    let moves = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move) && keys[0].0 != keys[1].0;
-    // A command with many samples may have any number of updates.
-    let is_dry_run = moves || matches!(meta.spec.route, CommandRoute::Split(_));
+    let renames = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move);
+    let moves = renames && keys[0].0 != keys[1].0;
+    // A long name, or a command with many samples, may cause updates of any size.
+    let is_dry_run = renames || matches!(meta.spec.route, CommandRoute::Split(_));
     let mut summaries = KeySummaries::new();
     let mut responses = loop {
         summarize(steps, wanted, &mut summaries).await;
@@ -367,12 +369,13 @@ async fn prepare_updates(
     let mut updates = responses.iter().flat_map(|response| strings(response, UPDATES));
     while let (Some(key), Some(change)) = (updates.next(), updates.next()) {
         let Some((to, summary)) = summaries.get(key) else { continue };
-        by_core.entry(*to).or_insert((key, 0)).1 +=
-            UPDATE_BYTES_MAX + 2 * key.len() + summary.len() + change.len();
+        let (_, sizes) = by_core.entry(*to).or_insert((key, RecordSizes::default()));
+        *sizes = sizes.with(UPDATE_BYTES_MAX + 2 * key.len() + summary.len() + change.len());
     }
-    for (to, (key, bytes)) in by_core {
-        let bytes = bytes.to_string();
-        let step = OwnedArgs::from_iter([PREPARE_UPDATES.name.as_bytes(), key, bytes.as_bytes()]);
+    for (to, (key, sizes)) in by_core {
+        let [bytes, longest] = [sizes.bytes, sizes.longest].map(|size| size.to_string());
+        let name = PREPARE_UPDATES.name.as_bytes();
+        let step = OwnedArgs::from_iter([name, key, bytes.as_bytes(), longest.as_bytes()]);
         steps.send_to(to, &PREPARE_UPDATES, step.as_args(), &[]);
     }
     steps.responses().await;
