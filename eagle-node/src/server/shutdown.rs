@@ -137,13 +137,13 @@ impl SnapshotFacts {
 #[derive(Debug, Default)]
 pub(super) struct Shutdown {
     step: ShutdownStep,
-    /// When the step ends in any case. A snapshot may take any amount of time.
+    /// When the step ends in any case. That of `BeforeSnapshot` only applies to `NOSAVE`.
     deadline: Option<Instant>,
     /// The requests that it serves, with the replies that their clients wait for.
     requests: Vec<(ShutdownOptions, ShutdownReply)>,
     /// The greatest need for which a snapshot has begun.
     attempted: SnapshotNeed,
-    /// Writes are paused since before that.
+    /// Writes are paused since before that, and it has not failed.
     is_snapshot_complete: bool,
     is_saved: bool,
     has_awaited_replicas: bool,
@@ -186,7 +186,7 @@ impl ServerNode {
     /// Starts, joins or aborts a shutdown.
     pub(super) fn on_request(&mut self, request: ShutdownRequest, shutdown: &mut Shutdown) {
         let ShutdownRequest { options, reply } = request;
-        let Some(options) = options else {
+        let Some(mut options) = options else {
             if shutdown.is_saving() || matches!(shutdown.step, ShutdownStep::Replicas { .. }) {
                 tracing::warn!("A client has cancelled the shutdown.");
                 self.resume(shutdown);
@@ -196,13 +196,19 @@ impl ServerNode {
             }
             return self.waker.wake_all();
         };
+        if options.is_signal && shutdown.has_request(|options| options.save == Some(false)) {
+            // A supervisor must not replace the snapshot that an operator wants to keep.
+            options.save = Some(false);
+        }
         shutdown.requests.push((options, reply));
         if !shutdown.is_in_progress() {
             tracing::warn!("User requested shutdown...");
             self.handles.shared.is_stopping.store(true, Ordering::Release);
             self.choose_step(shutdown);
-        } else if options.save == Some(true) && !shutdown.is_snapshot_complete {
-            // An earlier snapshot may lack the writes of this client.
+        } else if !(shutdown.is_saving() || shutdown.is_saved)
+            || options.save == Some(true) && !shutdown.is_snapshot_complete
+        {
+            // An earlier snapshot has failed, or may lack the writes of this client.
             shutdown.attempted = SnapshotNeed::None;
         }
     }
@@ -304,11 +310,17 @@ impl ServerNode {
         facts.need(options)
     }
 
-    /// Whether a Redis may return to the folder, and would lack what only the pools have. That
-    /// snapshot pauses writes, which would delay a member's handover, or stop a primary's stream.
-    fn may_move_back(&self) -> bool {
+    /// Whether a snapshot may pause writes that the pools would keep. That would delay a member's
+    /// handover, or stop a primary's stream.
+    fn is_standalone_primary(&self) -> bool {
         let config = self.handles.shared.config().1;
-        let is_standalone = config.replica.is_primary() && !config.cluster.has_control_plane();
+        config.replica.is_primary() && !config.cluster.has_control_plane()
+    }
+
+    /// Whether a Redis may return to the folder, and would lack what only the pools have.
+    fn may_move_back(&self) -> bool {
+        let (config, is_standalone) =
+            (self.handles.shared.config().1, self.is_standalone_primary());
         // The next start must find a file that the operator has put there.
         let is_placed = run_record::replaced_snapshot(&snapshot_paths(&config)[1]).is_some();
         self.pools.is_some() && is_standalone && !is_placed && has_imported_files(&config)
@@ -316,7 +328,10 @@ impl ServerNode {
 
     fn prepare_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
         tracing::warn!("Writing a last snapshot for the shutdown.");
-        shutdown.enter(ShutdownStep::BeforeSnapshot(need), None);
+        shutdown.enter(
+            ShutdownStep::BeforeSnapshot(need),
+            Some(self.shutdown_timeout().max(DRAIN_MIN)),
+        );
         self.extend_stop_timeout(shutdown);
         if self.is_snapshot_prevented(need, shutdown) {
             return self.on_snapshot_failed(need, shutdown);
@@ -324,10 +339,12 @@ impl ServerNode {
         let shared = &self.handles.shared;
         shared.snapshots.want_final();
         self.cancel_snapshot();
-        // Without pools, writes after the snapshot would be lost.
+        // Without pools, writes after the snapshot would be lost. Whoever says `SAVE` may use it
+        // without them too.
         if shared.config().1.pool == PoolMode::None
             || shared.integrity.has_unlinked_pool()
             || self.may_move_back()
+            || self.is_standalone_primary() && shutdown.has_request(|it| it.save == Some(true))
         {
             self.handles.shutdown.for_shutdown.set(true);
         }
@@ -340,7 +357,8 @@ impl ServerNode {
         let shared = &self.handles.shared;
         need < SnapshotNeed::Rescue && !shared.integrity.can_save()
             || shared.loading.is_loading()
-            || shared.count_busy_scripts() > 0
+            || shutdown.has_request(|options| options.save == Some(false) && options.is_immediate)
+            || (shared.count_busy_scripts() > 0 || shutdown.is_overdue())
                 && shutdown.has_request(|options| options.save == Some(false))
     }
 
@@ -362,7 +380,10 @@ impl ServerNode {
             None => {}
             Some(FinalOutcome::Postponed) => {
                 self.handles.shared.snapshots.want_final();
-                shutdown.enter(ShutdownStep::BeforeSnapshot(need), None);
+                shutdown.enter(
+                    ShutdownStep::BeforeSnapshot(need),
+                    Some(self.shutdown_timeout().max(DRAIN_MIN)),
+                );
             }
             Some(FinalOutcome::Failed) => self.on_snapshot_failed(need, shutdown),
             Some(FinalOutcome::Saved) => {
@@ -375,7 +396,7 @@ impl ServerNode {
 
     /// Refuses the requests that needed the snapshot. One that now needs a rescue gets that first.
     fn on_snapshot_failed(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
-        shutdown.attempted = shutdown.attempted.max(need);
+        (shutdown.attempted, shutdown.is_snapshot_complete) = (shutdown.attempted.max(need), false);
         let is_refused = |(options, _): &mut (ShutdownOptions, _)| {
             let refused = SnapshotNeed::Required..=need.max(SnapshotNeed::Required);
             !options.is_forced && refused.contains(&self.snapshot_need(*options))
@@ -444,7 +465,11 @@ impl ServerNode {
     fn wait_for_forwarded(&mut self, shutdown: &mut Shutdown) {
         if !self.discovery.iter().any(DiscoveryServer::is_forwarding) || shutdown.is_overdue() {
             let step = ShutdownStep::Link(self.job_context.replica_controller.shut_down());
-            shutdown.enter(step, Some(self.shutdown_timeout().max(DRAIN_MIN)));
+            // A replica that has paused writes for its snapshot applies nothing more.
+            let is_stalled = self.handles.shutdown.for_shutdown.is_on()
+                && !self.handles.shared.config().1.replica.is_primary();
+            let timeout = self.shutdown_timeout().max(DRAIN_MIN);
+            shutdown.enter(step, Some(if is_stalled { ACK_POLL_INTERVAL } else { timeout }));
         }
     }
 

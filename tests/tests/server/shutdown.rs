@@ -506,20 +506,71 @@ fn abort_cancels_the_final_snapshot_and_refuses_all_requests() {
     assert_eq!(text(&send_command(&mut RawClient::connect(node.address()), "GET later")), "text");
 }
 
-#[test]
-fn shutdown_save_gets_its_snapshot_from_a_stop_that_had_none() {
-    // That stop is waiting for a replica, and NOW ends the wait.
-    let mut primary = ServerProcess::eagledb(&["--pool", "none", "--shutdown-timeout", "600"]);
+/// A primary without pools that has saved one value of a key, and a stopped replica that lacks the
+/// next.
+fn start_stalled_pair(save: &str) -> (ServerProcess, ServerProcess, [RawClient; 2]) {
+    let options = ["--pool", "none", "--shutdown-timeout", "600", "--save", save];
+    let primary = ServerProcess::eagledb(&options);
     let replica =
         ServerProcess::eagledb(&["--replicaof", &format!("127.0.0.1 {}", primary.port())]);
-    let mut conn = RawClient::connect(primary.address());
-    assert_eq!(send_command(&mut conn, "SET key 1"), ok());
-    assert_eq!(send_command(&mut conn, "WAIT 1 0"), RespValue::Integer(1));
+    let mut clients = [(); 2].map(|()| RawClient::connect(primary.address()));
+    assert_eq!(send_command(&mut clients[0], "SET key saved"), ok());
+    assert_eq!(send_command(&mut clients[0], "WAIT 1 0"), RespValue::Integer(1));
+    wait_until("it saves", || send_command(&mut clients[0], "SAVE") == ok());
     replica.signal("STOP");
-    assert_eq!(send_command(&mut conn, "SET key 2"), ok());
-    primary.signal("TERM");
+    assert_eq!(send_command(&mut clients[0], "SET key later"), ok());
+    (primary, replica, clients)
+}
+
+/// The value of that key in the snapshot, once the node has exited.
+fn saved_value(mut node: ServerProcess) -> String {
+    assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+    let node = ServerProcess::start_in(&eagledb_path(), &node.dir_handle(), &["--pool", "none"]);
+    text(&send_command(&mut RawClient::connect(node.address()), "GET key"))
+}
+
+#[test]
+fn shutdown_save_gets_its_snapshot_from_a_stop_that_has_none() {
+    // That stop has not tried one, or has failed to. It waits for a replica, which NOW ends.
+    for request in ["SHUTDOWN", "SHUTDOWN SAVE FORCE"] {
+        let (primary, _replica, [mut first, mut second]) = start_stalled_pair("");
+        let obstacle = primary.dir().join("snapshots/dump.rdb.new");
+        fs::create_dir(&obstacle).expect("a folder");
+        first.write(format!("{request}\r\n").as_bytes()).expect("the server reads");
+        assert!(primary.wait_for_log("Waiting for replicas to catch up"));
+        fs::remove_dir(obstacle).expect("a folder");
+        second.send(&[b"SHUTDOWN", b"SAVE", b"NOW"]);
+        assert_eq!(saved_value(primary), "later", "{request}");
+    }
+}
+
+#[test]
+fn a_signal_takes_no_snapshot_after_nosave() {
+    // The operator wants to return to the previous one.
+    let (primary, replica, [mut client, _]) = start_stalled_pair("3600 1");
+    client.send(&[b"SHUTDOWN", b"NOSAVE"]);
     assert!(primary.wait_for_log("Waiting for replicas to catch up"));
-    conn.send(&[b"SHUTDOWN", b"SAVE", b"NOW"]);
-    assert!(primary.wait(TIMEOUT).expect("it ends").success(), "{}", primary.log());
-    assert!(primary.dir().join("snapshots/dump.rdb").exists(), "{}", primary.log());
+    primary.signal("TERM");
+    assert!(primary.wait_for_log("Received SIGTERM"));
+    replica.signal("CONT");
+    assert_eq!(saved_value(primary), "saved");
+}
+
+#[test]
+fn nosave_now_ends_a_stop_whose_snapshot_waits_for_a_write() {
+    // The target of that MIGRATE never replies.
+    let options = ["--pool", "none", "--save", "3600 1", "--shutdown-timeout", "1"];
+    let mut server = ServerProcess::eagledb(&options);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let [mut admin, mut writer] = [(); 2].map(|()| RawClient::connect(server.address()));
+    assert_eq!(send_command(&mut writer, "SET key 1"), ok());
+    let port = silent.local_addr().expect("an address").port();
+    writer
+        .write(format!("MIGRATE 127.0.0.1 {port} key 0 600000\r\n").as_bytes())
+        .expect("it reads");
+    let _connection = silent.accept().expect("it connects");
+    server.signal("TERM");
+    assert!(server.wait_for_log("Writing a last snapshot"));
+    admin.send(&[b"SHUTDOWN", b"NOSAVE", b"NOW"]);
+    assert!(server.wait(TIMEOUT).is_some(), "{}", server.log());
 }

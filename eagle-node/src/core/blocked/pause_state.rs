@@ -49,7 +49,7 @@ pub struct PauseState {
     /// The node is shutting down. Paused writes will never be executed.
     pub(super) is_shutting_down: bool,
     /// The clients whose `SHUTDOWN` has not been refused.
-    pub(super) shutdown_requesters: Vec<ConnId>,
+    pub(crate) shutdown_requesters: Vec<ConnId>,
     /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
     pub(super) replica_wait_since_us: Option<u64>,
 }

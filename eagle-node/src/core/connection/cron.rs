@@ -140,7 +140,9 @@ impl Core {
             // It does not count as a client while it reads its last reply.
             client_limit::release(session, &mut self.sessions.open_count, &self.shared);
         }
-        let is_demoted = predates_demotion(session, self.slot_view.as_deref());
+        // The client of `SHUTDOWN` waits for the exit, which a lingering close would not.
+        let is_demoted = predates_demotion(session, self.slot_view.as_deref())
+            && !self.ongoing.pause.shutdown_requesters.contains(&conn);
         close(session, is_error || is_demoted, actions);
     }
 
