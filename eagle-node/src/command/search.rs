@@ -95,7 +95,8 @@ fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
         _ => {}
     }
     if is_locked {
-        core.enclose_index_change(call.session);
+        let is_drop = call.spec.indexes == eagle_shard::spec::IndexAccess::Dropped;
+        core.enclose_index_change(call.session, is_drop && deletes_documents(call.args));
     }
     // Uses the command's name from the table, even if it was renamed for clients.
     let name = std::iter::once(call.spec.name.as_bytes());

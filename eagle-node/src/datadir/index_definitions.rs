@@ -12,7 +12,10 @@
 use std::{
     convert::Infallible,
     error::Error,
-    io,
+    io::{
+        self,
+        ErrorKind::{QuotaExceeded, StorageFull},
+    },
     path::Path,
     sync::{Arc, OnceLock, atomic::Ordering, mpsc},
 };
@@ -44,6 +47,11 @@ pub(super) const FILE_NAME: &str = "eagle.search";
 /// writes the ID of its run there. A flush within an `EXEC` or a script writes the transaction's ID
 /// as a line of JSON, followed by the new definitions.
 pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
+
+/// The first line of that file, at most.
+const MARKER_LINE_BYTES_MAX: usize = 64;
+/// The unit in which file systems usually allocate.
+const BLOCK_BYTES: usize = 4096;
 
 /// Why the definitions were not changed. The text is the error reply for the client.
 #[derive(Debug, thiserror::Error)]
@@ -107,9 +115,12 @@ pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, Defini
             if shared.integrity.has_storage_failed.load(Ordering::Acquire) {
                 return Err(io::Error::other("a pool has failed"));
             }
-            // That cannot fail the command any more. So a void marker tries the disk first.
-            let void = [b"\n", &after.dump()[..]].concat();
-            return file_ops::replace(&path.with_file_name(FLUSH_MARKER), &void);
+            // That cannot fail the command any more. So a void marker tries the disk first, for
+            // the space of the real one and of the new file.
+            let marker = path.with_file_name(FLUSH_MARKER);
+            let bytes = (MARKER_LINE_BYTES_MAX + after.dump().len()).next_multiple_of(BLOCK_BYTES);
+            file_ops::replace(&marker, &vec![b'\n'; 2 * bytes])?;
+            return file_ops::unlink(&marker);
         }
         // The marker of an earlier flush must not apply to these definitions.
         file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;
@@ -355,7 +366,14 @@ pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChang
     // That flush stores them after its commit.
     if !shared.has_uncommitted_flush.load(Ordering::SeqCst) {
         store(shared, &|path| {
-            file_ops::replace(path, &current.dump())?;
+            // On a full disk, the transaction's changes of definitions may all have failed.
+            let bytes = current.dump();
+            file_ops::replace(path, &bytes).or_else(|error| {
+                let is_full = matches!(error.kind(), StorageFull | QuotaExceeded);
+                let stored =
+                    file_ops::read(path)?.unwrap_or_else(|| IndexCatalog::default().dump());
+                if is_full && stored == bytes { Ok(()) } else { Err(error) }
+            })?;
             file_ops::unlink(&path.with_file_name(FLUSH_MARKER))
         })?;
     }

@@ -38,7 +38,7 @@ pub(super) struct HoleTracker {
     free: BTreeSet<u32>,
     /// Extents that were opened as holes, and have space only as far as they were written.
     opened: BTreeSet<u32>,
-    /// The extents and runs that were opened in assumed space, and may still be open.
+    /// The extents and runs that were opened in assumed space, until they are allocated.
     assumed: Vec<Range<u32>>,
     /// Extents that are being punched. They count as pending free until then.
     punching: Option<Range<u32>>,
@@ -247,21 +247,19 @@ impl ExtentTable {
     pub(super) fn note_assumed_space(&mut self, extents: Range<u32>, are_new: bool) {
         let Some(store) = &mut self.backing_store else { return };
         if are_new || store.holes.opened.range(extents.clone()).next().is_some() {
-            store
-                .holes
-                .assumed
-                .retain(|it| self.table[it.start as usize].state == ExtentState::Open);
-            store.holes.assumed.push(extents);
+            match store.holes.assumed.last_mut() {
+                Some(last) if last.end == extents.start => last.end = extents.end,
+                _ => store.holes.assumed.push(extents),
+            }
         }
     }
 
-    /// The byte range of such extents that are still open. It waits for a growth in progress, so
-    /// that a burst of writes causes no further calls.
+    /// The next byte range of such extents. It waits for a growth in progress, so that a burst of
+    /// writes causes few calls.
     #[inline]
     pub(crate) fn next_allocation(&mut self) -> Option<Range<u64>> {
         let store = self.backing_store.as_mut().filter(|store| store.growing.is_none())?;
-        let is_open = |it: &Range<u32>| self.table[it.start as usize].state == ExtentState::Open;
-        let extents = std::iter::from_fn(|| store.holes.assumed.pop()).find(is_open)?;
+        let extents = store.holes.assumed.pop()?;
         Some(self.start_offset(ExtentId(extents.start))..self.start_offset(ExtentId(extents.end)))
     }
 

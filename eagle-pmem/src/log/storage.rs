@@ -182,9 +182,8 @@ impl Log {
         Some(ranges)
     }
 
-    /// The byte range of an open extent that lies in assumed space. The caller allocates it without
-    /// changing its contents. Appends to its rest need no admission, and would otherwise find a
-    /// disk full that has filled up since.
+    /// The byte range of extents that were opened in assumed space. The caller allocates it without
+    /// changing its contents. Later appends to it, also after its reuse, count on that space.
     #[inline]
     pub fn next_allocation(&mut self) -> Option<Range<u64>> {
         self.extents.next_allocation().filter(|_| self.file.is_some())

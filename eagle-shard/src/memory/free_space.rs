@@ -185,7 +185,7 @@ impl Shard {
     /// space with [`Self::promise_prepared_space`].
     ///
     /// A command within an `EXEC` or a script prepares nothing, because a bound that is too
-    /// generous must not make it fail.
+    /// generous must not make it fail. In a cache it does, because no restart would undo it.
     ///
     /// # Errors
     /// They would take space from the margin.
@@ -196,7 +196,8 @@ impl Shard {
     /// The same for records of any length. Long ones leave gaps at the ends of extents.
     pub(crate) fn prepare_space_for_records(&mut self, sizes: RecordSizes) -> Result<(), Error> {
         let (bytes, longest) = (sizes.bytes, saturate(sizes.longest));
-        if self.config.is_memory_only || self.space.fails_by_restart || bytes == 0 {
+        let restarts = self.space.fails_by_restart && (self.is_replica || !self.evicts_all_keys());
+        if self.config.is_memory_only || restarts || bytes == 0 {
             return Ok(());
         }
         // Promises count twice, and this is a bound already.

@@ -120,6 +120,22 @@ fn a_series_is_renamed_with_all_its_rules_or_not_at_all() {
 }
 
 #[test]
+fn a_new_series_is_refused_if_the_labels_of_its_rules_do_not_fit() {
+    // Each of its 32 destinations gets a copy of them.
+    let policy = Vec::from_iter((1..=32).map(|nth| format!("sum:{nth}s:0s"))).join(";");
+    let server = ServerProcess::eagledb(&["--shards", "4", "--ts-compaction-policy", &policy]);
+    let limit = Rlimit { current: Some(12 << 20), maximum: Some(12 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    let mut client = connect(&server);
+    let labels = String::from_iter((0..8).map(|nth| format!(" {nth} {}", "v".repeat(60_000))));
+    let mut add = |nth: &u32| {
+        run_lines(&mut client, [format!("TS.ADD s{nth} 1 1 LABELS{labels}")].into_iter())
+    };
+    let refused = (0..20).find(|nth| add(nth).contains("OOM")).expect("the pools fill up");
+    assert_eq!(client.text(&format!("EXISTS s{refused}")), "0");
+}
+
+#[test]
 fn the_rest_of_an_extent_beyond_the_allocated_space_is_allocated() {
     // Later writes to it need no admission, so they must succeed after the disk has filled up.
     let server = ServerProcess::eagledb(&["--shards", "1", "--pool", "file"]);
@@ -127,7 +143,8 @@ fn the_rest_of_an_extent_beyond_the_allocated_space_is_allocated() {
     let pool = || fs::metadata(server.dir().join("shard-00.pool")).expect("a pool");
     assert_eq!(client.text("SET first 1"), "OK");
     wait_until("the pool has spare extents", || pool().len() > 4 << 20);
-    assert_eq!(client.text(&format!("SADD set {}", "v".repeat(12 << 20))), "1");
+    let lines = (0..6).map(|nth| format!("SADD {nth} {}", "v".repeat(3_100_000)));
+    run_transaction(&mut client, &Vec::from_iter(lines).join(";"));
     assert_eq!(client.text("WAITAOF 1 0 0").trim_matches(['[', ']']).get(..1), Some("1"));
     wait_until("it has no hole", || {
         let pool = pool();

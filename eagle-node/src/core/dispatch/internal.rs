@@ -55,7 +55,15 @@ impl Core {
         let mut context = RequestMeta::plain(spec, db, Protocol::Resp2).with_args(args, now);
         context.meta.first_key = Some(self.key_at(args, 1).hashed);
         let client = self.engine.replication.enclosing_transaction;
-        let _ = self.execute(client, &context.in_scope(RequestScope::Internal), &mut Vec::new());
+        let mut reply = Vec::new();
+        let _ = self.execute(client, &context.in_scope(RequestScope::Internal), &mut reply);
+        // An `EXEC` that drops an index must not commit with some of its documents.
+        if let Some(client) = client.filter(|_| reply.starts_with(b"-OOM"))
+            && self.shared.has_uncommitted_flush.load(std::sync::atomic::Ordering::SeqCst)
+            && !self.engine.has_storage_failed()
+        {
+            self.engine.abort_for_space(client, &context.in_scope(RequestScope::Transaction));
+        }
     }
 
     /// Removes the expired keys that clients have written on a writable replica.

@@ -54,10 +54,11 @@ impl Core {
         }
     }
 
-    /// Makes a change of index definitions a part of the session's `EXEC`, if that has other
-    /// commands and is logged. They are then stored as after a flush ([`flush`]).
-    pub(crate) fn enclose_index_change(&mut self, session: &Session) {
-        if session.transaction.as_ref().is_some_and(|it| it.is_exec() && it.contents.count > 1)
+    /// Makes a change of index definitions a part of the session's `EXEC`, if that writes keys
+    /// too and is logged. They are then stored as after a flush ([`flush`]).
+    pub(crate) fn enclose_index_change(&mut self, session: &Session, deletes_documents: bool) {
+        let exec = session.transaction.as_ref().filter(|it| it.is_exec());
+        if exec.is_some_and(|it| it.contents.count > 1 || deletes_documents)
             && self.shared.index_definitions_file.is_some()
             && self.engine.transaction_id(session.conn).is_some()
         {

@@ -67,6 +67,9 @@ const UPDATES: usize = 2;
 /// What an update logs at most besides the key, its summary and the change: a chunk, and headers.
 const UPDATE_BYTES_MAX: usize = 768;
 
+/// The updates of a shorter command fit into what it has announced, and the margin.
+const UNPREPARED_BYTES_MAX: usize = 1024;
+
 /// Tells a core's shard where linked keys are.
 pub(crate) fn place_shard(core: &mut Core) {
     let (colocation, id) = (core.colocation.clone(), core.id);
@@ -243,8 +246,9 @@ pub(super) async fn run(
     };
     let renames = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move);
     let moves = renames && keys[0].0 != keys[1].0;
-    // A long name, or a command with many samples, may cause updates of any size.
-    let is_dry_run = renames || matches!(meta.spec.route, CommandRoute::Split(_));
+    // A long name, many labels or many samples may cause updates of any size.
+    let is_long = meta.spec.writes() && args.bytes_len() > UNPREPARED_BYTES_MAX;
+    let is_dry_run = renames || is_long || matches!(meta.spec.route, CommandRoute::Split(_));
     let mut summaries = KeySummaries::new();
     let mut responses = loop {
         summarize(steps, wanted, &mut summaries).await;
