@@ -49,6 +49,8 @@ const REFUSALS: &[(&str, PermittedFailure)] = &[
     ("ERR Script attempted to access a non local key", PermittedFailure::Redirect),
     ("OOM", PermittedFailure::NoMemory),
     ("MISCONF", PermittedFailure::DiskError),
+    // A failing call may be the start of a thread.
+    ("ERR no thread for it", PermittedFailure::DiskError),
     ("IOERR", PermittedFailure::DiskError),
     ("BUSY ", PermittedFailure::Busy),
     ("ERR Script killed", PermittedFailure::Busy),
