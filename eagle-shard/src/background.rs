@@ -12,6 +12,7 @@
 //! | --- | --- | --- | --- |
 //! | expiry of keys | an expiry bound in the index has passed | reads only the buckets that are due | debt per expiry set |
 //! | expiry of fields | a hash's first field is due; a flush | visits only those hashes | debt per expiry set |
+//! | expiry of idempotent IDs | a stream's duration has passed since it got one, or since aging found it | visits only those streams | nobody: `XADD` prunes too |
 //! | expiry of cold keys | a remembered key, or at least a quarter of an extent, has expired | one read of a remembered key; a few of an extent, within `tiering-mb-per-second` | debt per expiry set |
 //! | freeing of cold records, postponed splits | a removal or a split needs cold records | reads only those, or their extent | debt per record |
 //! | lazy free | a flush; a large value is removed | visits each record once | debt per record |
@@ -41,7 +42,7 @@ use crate::{
     keyspace::offset_of,
     memory::access_time::AGING_PERIOD_SECONDS,
     shard::Shard,
-    value::EXPIRING_HASH,
+    value::{EXPIRING_HASH, STREAM},
 };
 
 /// How much work a slice may do.
@@ -71,11 +72,13 @@ const RECORDS_PER_MEMORY_RELEASE: usize = 64;
 
 /// Each task returns the budget used. It is also called with none, to update its state. A new
 /// task needs a row in the table above.
-const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 17] = [
+const TASKS: [fn(&mut Shard, WorkBudget) -> usize; 19] = [
     |shard, budget| shard.sweep_lazy_free(budget.records),
     |shard, budget| shard.field_expiries.free_flushed(budget.records),
     |shard, budget| shard.expire_keys_if_active(budget.records),
     |shard, budget| shard.expire_fields_if_active(budget.records),
+    |shard, budget| shard.producer_expiries.free_flushed(budget.records),
+    |shard, budget| shard.expire_producers(budget.records),
     |shard, budget| shard.continue_checkpoint(budget.records),
     |shard, budget| shard.free_memory_ahead(budget.records),
     |shard, budget| shard.reduce_surplus(budget.records),
@@ -230,13 +233,13 @@ impl Shard {
 
     /// Ages access stamps, one index segment at a time, until the pass ends or the budget is spent.
     /// Returns the budget used. A *segment* is a group of buckets of the hash index. The same pass
-    /// finds hashes with expiring fields.
+    /// finds hashes with expiring fields, and streams.
     pub(crate) fn age_access_stamps(&mut self, records: usize) -> usize {
         let (clock, stamp_time) = (self.idle_clock, self.access_clock());
         if clock < self.access_aging.next_pass {
             return 0;
         }
-        let (mut done, mut expiring_hashes) = (0, Vec::new());
+        let (mut done, mut expiring_hashes, mut streams) = (0, Vec::new(), Vec::new());
         while done < records {
             let aging = &mut self.access_aging;
             let Some(database) = self.databases.get_mut(usize::from(aging.db)) else {
@@ -253,14 +256,18 @@ impl Shard {
             let change = |entry: IndexEntry| {
                 if entry.tag() == EXPIRING_HASH.value_type.tag() {
                     expiring_hashes.push(offset_of(entry));
+                } else if entry.tag() == STREAM.value_type.tag() {
+                    streams.push(offset_of(entry));
                 }
                 entry.with_access_stamp(aged_stamp(entry.access_stamp()))
             };
             match database.key_index.update_entries(aging.segment, change) {
                 Some(entries) => {
                     aging.segment = aging.segment.next();
-                    done += 1 + entries / ENTRIES_PER_RECORD + expiring_hashes.len();
+                    done +=
+                        1 + entries / ENTRIES_PER_RECORD + expiring_hashes.len() + streams.len();
                     self.schedule_expiring_hashes(db, expiring_hashes.drain(..), self.now);
+                    streams.drain(..).for_each(|offset| self.note_stream(db, offset));
                 }
                 None => {
                     *aging = AgingPass { db: aging.db + 1, segment: SegmentId::FIRST, ..*aging }

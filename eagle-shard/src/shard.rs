@@ -14,6 +14,10 @@
 //! a *head* record with its key, and many *element* records; a large string has a head and
 //! *chunks*. A *checkpoint* saves the index, so that a restart need not read the whole log.
 
+mod exec_options;
+
+pub use self::exec_options::ExecOptions;
+
 use std::{
     cell::RefCell,
     collections::HashMap,
@@ -204,43 +208,6 @@ pub struct ShardUsage {
     pub log_bytes_max: u64,
 }
 
-/// Options for executing a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExecOptions {
-    /// Whether a lookup counts as a use. False with `CLIENT NO-TOUCH`, and under an LRM policy.
-    pub records_access: bool,
-    /// Whether expired keys are removed on access, or only hidden. Must be true for a write.
-    pub removes_expired: bool,
-    /// Whether lookups count as hits and misses. False for the auxiliary steps of a command.
-    pub counts_lookups: bool,
-    /// Whether the command comes from another server. Keys then expire only when that server
-    /// deletes them.
-    pub is_replicated: bool,
-    /// Whether the limits for clients do not apply, because another server has accepted it.
-    pub ignores_limits: bool,
-    /// Whether a slow command may continue in later turns ([`crate::offload`]).
-    pub may_offload: bool,
-    /// Whether a write may create a value that is too large for EagleDB 0.1.0.
-    pub allows_oversized: bool,
-    /// Whether a `COPY` that would fail in Redis is propagated as the new value.
-    pub has_redis_replica: bool,
-}
-
-impl Default for ExecOptions {
-    fn default() -> Self {
-        Self {
-            records_access: true,
-            removes_expired: true,
-            is_replicated: false,
-            ignores_limits: false,
-            counts_lookups: true,
-            may_offload: false,
-            allows_oversized: true,
-            has_redis_replica: false,
-        }
-    }
-}
-
 /// One core's keys.
 pub struct Shard {
     pub(crate) config: ShardConfig,
@@ -261,6 +228,8 @@ pub struct Shard {
     pub(crate) lazy_free: LazyFreeQueue,
     /// The expiry schedule of hash fields.
     pub(crate) field_expiries: FieldExpirySchedule,
+    /// The streams with idempotent IDs, by when the first expires.
+    pub(crate) producer_expiries: FieldExpirySchedule,
     pub(crate) pending_tombstone: PendingTombstone,
     pub(crate) compactor: LogCompactor,
     pub(crate) expiry_sweeper: ExpirySweeper,
@@ -383,6 +352,7 @@ impl Shard {
             patch_builder: PatchBuilder::default(),
             lazy_free: LazyFreeQueue::default(),
             field_expiries: FieldExpirySchedule::default(),
+            producer_expiries: FieldExpirySchedule::default(),
             pending_tombstone: PendingTombstone::default(),
             compactor: LogCompactor::default(),
             expiry_sweeper: ExpirySweeper::default(),
@@ -667,6 +637,7 @@ impl Shard {
             + self.search.bytes()
             + self.relations.labels.bytes
             + self.field_expiries.bytes()
+            + self.producer_expiries.bytes()
     }
 
     /// Sets whether the shard copies another server's data, which raises its limits on space.

@@ -404,9 +404,14 @@ impl InfoReply {
         if self.value("eagledb_version").is_some() {
             return Some(ListpackForm::New);
         }
+        self.target().map(RdbTarget::listpack_form)
+    }
+
+    /// The server, if it is a Redis or a Valkey.
+    pub(crate) fn target(&self) -> Option<RdbTarget> {
         let valkey = self.value("valkey_version");
-        let target = RdbTarget::new(valkey.is_some(), valkey.or(self.value("redis_version"))?);
-        target.map(RdbTarget::listpack_form)
+        RdbTarget::new(valkey.is_some(), valkey.or(self.value("redis_version"))?)
+            .filter(|_| self.value("eagledb_version").is_none())
     }
 }
 

@@ -193,6 +193,37 @@ struct RdbContent<'t> {
     is_last: bool,
 }
 
+/// Each file: the kinds of replicas that it serves, and its format. `Plain` has no expiry
+/// times of hash fields, so all servers can read it. `SLOTS` is for a slot migration.
+fn sync_files(wanted: SyncFormats, has_field_expiry: bool) -> Vec<(SyncFormats, RdbFormat)> {
+    let mut formats: Vec<(SyncFormats, RdbFormat)> = Vec::new();
+    if !has_field_expiry {
+        formats.push((SyncFormats::PORTABLE, RdbFormat::Plain));
+    } else {
+        // There is no file for replicas that may not support expiring fields.
+        formats.extend([
+            (SyncFormats::REDIS, RdbFormat::Redis),
+            (SyncFormats::VALKEY, RdbFormat::Valkey),
+        ]);
+    }
+    formats.extend([
+        (SyncFormats::REDIS_8_8, RdbFormat::Redis),
+        (SyncFormats::SLOTS, RdbFormat::Valkey),
+        (SyncFormats::FUNCTIONS, RdbFormat::Plain),
+        (SyncFormats::NOTHING, RdbFormat::Plain),
+    ]);
+    formats.retain(|(serves, _)| wanted.intersects(*serves));
+    if wanted.contains(SyncFormats::OLD_LISTPACKS) {
+        // These come last, because each replica takes the first file that serves it.
+        let old = formats
+            .clone()
+            .into_iter()
+            .filter(|(serves, _)| serves.intersects(wanted & SyncFormats::PORTABLE));
+        formats.extend(old.map(|(serves, format)| (serves | SyncFormats::OLD_LISTPACKS, format)));
+    }
+    formats
+}
+
 /// The totals of a written RDB file.
 #[derive(Clone, Copy, Debug)]
 struct RdbSummary {
@@ -287,37 +318,13 @@ impl SnapshotWriter {
         let with_keys = wanted & SyncFormats::WITH_KEYS;
         let types = if with_keys.is_empty() { Vec::new() } else { cuts.registered_types() };
         let required_features = cuts.required_features(&types);
-        // Each file: the kinds of replicas that it serves, and its format. `Plain` has no expiry
-        // times of hash fields, so all servers can read it. `SLOTS` is for a slot migration.
-        let mut formats: Vec<(SyncFormats, RdbFormat)> = Vec::new();
-        if !with_keys.is_empty() && !cuts.has_field_expiry() {
-            formats.push((SyncFormats::WITH_KEYS, RdbFormat::Plain));
-        } else {
-            // There is no file for replicas that may not support expiring fields.
-            formats.extend([
-                (SyncFormats::REDIS, RdbFormat::Redis),
-                (SyncFormats::VALKEY, RdbFormat::Valkey),
-            ]);
-        }
-        formats.push((SyncFormats::SLOTS, RdbFormat::Valkey));
-        formats.extend([
-            (SyncFormats::FUNCTIONS, RdbFormat::Plain),
-            (SyncFormats::NOTHING, RdbFormat::Plain),
-        ]);
-        formats.retain(|(serves, _)| wanted.intersects(*serves));
-        if wanted.contains(SyncFormats::OLD_LISTPACKS) {
-            // These come last, because each replica takes the first file that serves it.
-            let old =
-                formats.clone().into_iter().filter(|(serves, _)| serves.intersects(with_keys));
-            formats
-                .extend(old.map(|(serves, format)| (serves | SyncFormats::OLD_LISTPACKS, format)));
-        }
+        let formats = sync_files(wanted, !with_keys.is_empty() && cuts.has_field_expiry());
         for (nth, (serves, format)) in (1..).zip(&formats) {
             let is_slot_subset = *serves == SyncFormats::SLOTS;
             let has_keys = is_slot_subset || serves.intersects(SyncFormats::WITH_KEYS);
             let content = RdbContent {
                 format: *format,
-                target: serves.contains(SyncFormats::OLD_LISTPACKS).then_some(RdbTarget::OLDEST),
+                target: serves.target(),
                 types: if has_keys { &types } else { &[] },
                 has_functions: !is_slot_subset && *serves != SyncFormats::NOTHING,
                 has_keys,

@@ -212,6 +212,7 @@ impl Shard {
         let old_index = database.key_index.clear();
         database.expiring_keys = 0;
         self.field_expiries.flush(db);
+        self.producer_expiries.flush(db);
         self.damage.flush(self.databases.stored_db(db.0.into()));
         self.relations.labels.flush(self.databases.stored_db(db.0.into()));
         self.lazy_free.push(LazyFreeItem::Table(old_index.detach(|_| true)));
@@ -236,6 +237,7 @@ impl Shard {
             return Err(error);
         }
         self.field_expiries.swap(first, second);
+        self.producer_expiries.swap(first, second);
         self.notify_database(first, KeyEvent::SWAPPED);
         self.notify_database(second, KeyEvent::SWAPPED);
         Ok(())

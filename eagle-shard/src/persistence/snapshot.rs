@@ -43,7 +43,7 @@ use crate::{
     },
     rdb::{
         self,
-        format::{AUX_DAMAGED, AUX_MISSING, AUX_PRODUCERS, RdbWriter, ShardCut},
+        format::{AUX_DAMAGED, AUX_MISSING, AUX_PRODUCERS, RdbSink as _, RdbWriter, ShardCut},
     },
     search::IndexCatalog,
     shard::{Shard, ShardConfig},
@@ -465,6 +465,7 @@ impl FrozenShard {
             shard.set_ordered(id, true);
         }
         if found.value_type() == STREAM.value_type
+            && !file.has_newest_streams()
             && let Some(producers) =
                 shard.stream(Some(found)).ok().and_then(|stream| rdb::dump_producers(&stream))
         {

@@ -64,6 +64,8 @@ pub use target::{RdbTarget, convert_listpacks};
 const VERSION: u16 = 10;
 /// The RDB version for a hash with expiring fields: that of Redis 7.4.
 const FIELD_EXPIRY_VERSION: u16 = 12;
+/// The same for a stream of Redis 8.8.
+const NEWEST_STREAM_VERSION: u16 = 14;
 /// The same for Valkey 9.
 const VALKEY_VERSION: u16 = 80;
 /// Bytes of version and checksum.
@@ -231,6 +233,7 @@ fn finish_payload(mut out: Vec<u8>) -> Vec<u8> {
     let version = match out[0] {
         kind::HASH_METADATA => FIELD_EXPIRY_VERSION,
         kind::HASH_EXPIRING_VALKEY => VALKEY_VERSION,
+        kind::STREAM_5 => NEWEST_STREAM_VERSION,
         kind => native::data_type(kind).and_then(native::version).unwrap_or(VERSION),
     };
     out.extend_from_slice(&version.to_le_bytes());

@@ -12,7 +12,11 @@
 //! Entries are counted as they are read, because some servers wrote wrong lengths. Redis 5.0-rc did
 //! not decrement the length on `XDEL`, and that length persists in later files.
 
+mod newest;
+
 use std::{collections::BTreeSet, ops::ControlFlow};
+
+pub(super) use self::newest::{convert_to_newest, write_newest_trailer};
 
 use super::{
     RdbItems,
@@ -476,6 +480,11 @@ fn read_group(reader: &mut RdbReader<'_>, kind: u8) -> Option<GroupValue> {
 
 /// Writes a stream, after its type byte.
 pub(super) fn write(stream: &StreamView<'_>, out: &mut impl RdbSink) {
+    write_entries(stream, out);
+    write_trailer(stream, out);
+}
+
+pub(super) fn write_entries(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     // The node count comes first. So the nodes are built twice, since a long stream may not fit
     // into memory twice.
     let mut nodes = 0;
@@ -492,6 +501,10 @@ pub(super) fn write(stream: &StreamView<'_>, out: &mut impl RdbSink) {
         out.put_string(&old.unwrap_or(new));
         out.control_flow()
     });
+}
+
+/// Writes the data after the entries.
+pub(super) fn write_trailer(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     let meta = stream.metadata();
     put_number(out, stream.len() as u64);
     for id in [meta.last_id, stream.first_id(), meta.max_deleted] {

@@ -1,5 +1,5 @@
 //! Serializes values for a particular release of Redis or Valkey, where no encoding suits all:
-//! hashes with expiring fields, and listpacks with a boundary item ([`ListpackForm`]).
+//! hashes with expiring fields, streams, and listpacks with a boundary item ([`ListpackForm`]).
 
 use std::{fmt, io::Read};
 
@@ -10,6 +10,7 @@ use super::{
     packed::{BOUNDARY_ITEM_BYTES, convert_listpack},
     read::RdbReader,
     snapshot::{RdbItem, RdbParser},
+    stream::convert_to_newest,
 };
 
 /// The server that is to read serialized data. Its text is like `redis-7.0` or `valkey-9.1`.
@@ -22,6 +23,9 @@ pub struct RdbTarget {
 impl RdbTarget {
     /// The oldest server that reads the data of EagleDB.
     pub const OLDEST: Self = Self { is_valkey: false, version: [7, 0] };
+
+    /// The oldest server that reads all that EagleDB keeps of a stream.
+    pub const REDIS_8_8: Self = Self { is_valkey: false, version: [8, 8] };
 
     /// Parses its text. A third number is ignored.
     #[must_use]
@@ -63,6 +67,12 @@ impl RdbTarget {
         if self.version < first_new { ListpackForm::Old } else { ListpackForm::New }
     }
 
+    /// Whether it has the streams of [`Self::REDIS_8_8`].
+    #[must_use]
+    pub fn has_newest_streams(self) -> bool {
+        !self.is_valkey && self.version >= Self::REDIS_8_8.version
+    }
+
     /// The format for hashes with expiring fields.
     #[must_use]
     pub fn field_expiry_format(self) -> RdbFormat {
@@ -75,9 +85,11 @@ impl RdbTarget {
     }
 
     /// Converts a payload that this server wrote. `None` if it needs no conversion.
-    pub(crate) fn convert(self, payload: &[u8]) -> Option<Vec<u8>> {
+    #[must_use]
+    pub fn convert(self, payload: &[u8]) -> Option<Vec<u8>> {
         match (*payload.first()?, self.field_expiry_format()) {
             (kind::HASH_METADATA, RdbFormat::Valkey) => convert_for_valkey(payload),
+            (kind::STREAM_2, _) if self.has_newest_streams() => convert_to_newest(payload),
             _ => convert_listpacks(payload, self.listpack_form()),
         }
     }

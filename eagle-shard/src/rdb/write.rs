@@ -1,7 +1,7 @@
 //! Writes RDB values in the plain encodings, which every server that has the type can read.
 
 use super::{
-    RdbFormat,
+    RdbFormat, dump_producers,
     format::{RdbSink, put_long_string, put_number},
     kind, module,
     read::DECOMPRESSED_BYTES_MAX,
@@ -67,6 +67,14 @@ pub(super) fn value(
         module::write(data_type, shard, found, out);
     } else {
         let stream = shard.stream(Some(found)).expect("no other type is left");
+        if let Some(own) = out.has_newest_streams().then(|| dump_producers(&stream)).flatten() {
+            write_type_and_key(out, kind::STREAM_5, key);
+            stream::write_entries(&stream, out);
+            let mut trailer = Vec::new();
+            stream::write_trailer(&stream, &mut trailer);
+            trailer.extend(own);
+            return stream::write_newest_trailer(&trailer, out).expect("it was just written");
+        }
         write_type_and_key(out, kind::STREAM_2, key);
         stream::write(&stream, out);
     }

@@ -168,19 +168,27 @@ fn dump_keys<'k>(
     Ok(dumped)
 }
 
-/// Gives streams the listpacks that the target reads. It is asked only if that matters.
+/// Gives streams the encoding that the target reads. It is asked only if that matters.
 fn convert_streams(
     target: &mut ServerConnection,
     config: &Config,
     keys: &mut [DumpedKey<'_>],
 ) -> Result<(), MigrateCommandError> {
     for (.., payload) in keys {
-        let Some(old) = convert_listpacks(payload, ListpackForm::Old) else { continue };
+        let old = convert_listpacks(payload, ListpackForm::Old);
+        let newest = RdbTarget::REDIS_8_8.convert(payload);
+        if old.is_none() && newest.is_none() {
+            continue;
+        }
         let info = target.request_info("server").map_err(|_| MigrateCommandError::Read)?;
         let form = info.listpack_form().or(config.rdb_target().map(RdbTarget::listpack_form));
-        match form.ok_or(MigrateCommandError::UnknownVersion)? {
-            ListpackForm::Old => *payload = old,
-            ListpackForm::New => break,
+        match (old, newest) {
+            (Some(_), _) if form.is_none() => return Err(MigrateCommandError::UnknownVersion),
+            (Some(old), _) if form == Some(ListpackForm::Old) => *payload = old,
+            (_, Some(newest)) if info.target().is_some_and(RdbTarget::has_newest_streams) => {
+                *payload = newest;
+            }
+            _ => {}
         }
     }
     Ok(())

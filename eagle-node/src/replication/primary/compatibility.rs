@@ -20,7 +20,7 @@ use std::sync::{
 use ahash::AHashMap;
 use eagle_resp::number;
 use eagle_shard::{
-    rdb::{ListpackForm, registered_type},
+    rdb::{ListpackForm, RdbTarget, registered_type},
     spec::{RedisSupport, ValkeySupport},
     types::TYPES,
 };
@@ -176,6 +176,18 @@ impl CompatibilityCheck {
             ProbeState::Done(_) => return CompatibilityVerdict::Compatible,
         };
         CompatibilityVerdict::Incompatible(reason)
+    }
+
+    /// Whether it has the streams of Redis 8.8. `None` while it is being asked.
+    pub(super) fn has_newest_streams(&mut self) -> Option<bool> {
+        if !self.is_redis_8 || self.announced.is_some() {
+            return Some(false);
+        }
+        self.poll_probe();
+        let named = self.shared.config().1.rdb_target().map(RdbTarget::listpack_form);
+        // The same release has changed the form of listpacks.
+        matches!(self.probe, ProbeState::Done(_))
+            .then(|| self.listpack_form().or(named) == Some(ListpackForm::New))
     }
 
     /// The form that the replica reads, if it has been probed.

@@ -272,6 +272,10 @@ impl ReplicationSource {
                 // are known to have all acknowledged writes.
                 continue;
             }
+            if !link.choose_redis_format() {
+                limits.has_deferred_replica = true;
+                continue;
+            }
             let state = &self.full_sync;
             let is_usable = |at: &u64| {
                 !link.rdb_format.contains(SyncFormats::NO_FIELD_EXPIRY)

@@ -260,6 +260,16 @@ impl ReplicaLink {
             .map_or(CompatibilityVerdict::Compatible, |check| check.check_features(needs))
     }
 
+    /// Chooses the snapshot for a Redis 8, by its version. Returns false while that is unknown.
+    pub(super) fn choose_redis_format(&mut self) -> bool {
+        let check = self.compatibility.as_mut().filter(|_| self.rdb_format == SyncFormats::REDIS);
+        let is_newest = check.map_or(Some(false), CompatibilityCheck::has_newest_streams);
+        if is_newest == Some(true) {
+            self.rdb_format = SyncFormats::REDIS_8_8;
+        }
+        is_newest.is_some()
+    }
+
     /// Whether this RDB would crash it, or the server for which it downloads the file.
     pub(super) fn needs_old_listpacks(&self, rdb: &SyncRdb, config: &Config) -> bool {
         let probed = self.compatibility.as_ref().and_then(CompatibilityCheck::listpack_form);

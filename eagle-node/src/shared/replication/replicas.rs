@@ -18,6 +18,8 @@ use std::sync::{
 use crossbeam_utils::CachePadded;
 use eagle_shard::slot::SlotBits;
 
+use eagle_shard::rdb::RdbTarget;
+
 use crate::{
     origin::CoreId, release::FeatureVersion, shared::published::RcuCell, topology::NodeId,
 };
@@ -44,12 +46,22 @@ bitflags::bitflags! {
         const STREAMED = 1 << 7;
         /// Added to a kind with all keys, if a stream needs another encoding for an older server.
         const OLD_LISTPACKS = 1 << 8;
+        /// All keys, for Redis 8.8 and later.
+        const REDIS_8_8 = 1 << 9;
     }
 }
 
 impl SyncFormats {
-    /// The kinds with all keys. They are identical as long as no field has an expiry.
-    pub const WITH_KEYS: Self = Self::NO_FIELD_EXPIRY.union(Self::REDIS).union(Self::VALKEY);
+    /// The kinds that are identical as long as no field has an expiry.
+    pub const PORTABLE: Self = Self::NO_FIELD_EXPIRY.union(Self::REDIS).union(Self::VALKEY);
+    /// The kinds with all keys.
+    pub const WITH_KEYS: Self = Self::PORTABLE.union(Self::REDIS_8_8);
+
+    /// The server for which a file of these kinds is written, if that matters.
+    pub(crate) fn target(self) -> Option<RdbTarget> {
+        let newest = self.contains(Self::REDIS_8_8).then_some(RdbTarget::REDIS_8_8);
+        newest.or(self.contains(Self::OLD_LISTPACKS).then_some(RdbTarget::OLDEST))
+    }
 }
 
 /// The maximum stream bytes queued for the replication thread. Beyond that, replicas need a full

@@ -53,6 +53,11 @@ pub trait RdbSink {
         ListpackForm::New
     }
 
+    /// Whether its reader knows the streams of Redis 8.8.
+    fn has_newest_streams(&self) -> bool {
+        false
+    }
+
     /// `Break` if the sink has failed, so that further writes are pointless.
     fn control_flow(&self) -> ControlFlow<()> {
         ControlFlow::Continue(())
@@ -143,6 +148,7 @@ pub struct RdbWriter<W> {
     has_checksum: bool,
     format: RdbFormat,
     listpack_form: ListpackForm,
+    has_newest_streams: bool,
     has_boundary_items: bool,
     /// For a [part](Self::part_of): passes the end of a block, with its keys, to the file.
     end_shared_block: Option<fn(&mut W, u64) -> io::Result<()>>,
@@ -172,6 +178,7 @@ impl<W: Write> RdbWriter<W> {
             has_checksum: false,
             format,
             listpack_form: ListpackForm::New,
+            has_newest_streams: false,
             has_boundary_items: false,
             end_shared_block: None,
         }
@@ -189,6 +196,7 @@ impl<W: Write> RdbWriter<W> {
         file.put_aux(b"eagle-ver", header.eagle_version.as_bytes());
         if let Some(target) = header.target {
             file.listpack_form = target.listpack_form();
+            file.has_newest_streams = target.has_newest_streams();
             file.put_aux(AUX_TARGET, target.to_string().as_bytes());
         }
         if !header.definitions.is_empty() {
@@ -371,6 +379,10 @@ impl<W: Write> RdbSink for RdbWriter<W> {
     fn choose_listpack_form(&mut self) -> ListpackForm {
         self.has_boundary_items = true;
         self.listpack_form
+    }
+
+    fn has_newest_streams(&self) -> bool {
+        self.has_newest_streams
     }
 
     fn control_flow(&self) -> ControlFlow<()> {

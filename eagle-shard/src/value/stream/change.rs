@@ -72,6 +72,7 @@ impl Shard {
     ) -> Result<(), Error> {
         self.stream(old)?;
         self.require_version_for(changes);
+        self.note_producers(db, key.hashed, changes);
         if let Some(found) = old {
             if let Some(id) = large_collection_id(self.record(found)) {
                 return self.change_elements(id, changes);
@@ -111,6 +112,7 @@ impl Shard {
         entries: impl Iterator<Item = (&'e [u8], &'e [u8])> + Clone,
     ) -> Result<(), Error> {
         self.require_version_for(others);
+        self.note_producers(to.0, to.1.hashed, others);
         let others = others.iter().filter_map(|(key, value)| Some((&key[..], value.as_deref()?)));
         self.write_large_stream(to, old, expiry, &others.collect::<Vec<_>>(), entries)
     }

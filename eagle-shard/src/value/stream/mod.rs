@@ -36,6 +36,7 @@ mod ends;
 mod fetch;
 mod id;
 pub mod item;
+mod producer_expiry;
 pub mod producers;
 #[cfg(test)]
 mod tests;

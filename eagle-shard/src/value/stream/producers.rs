@@ -8,8 +8,7 @@
 //! removes an item.
 //!
 //! IDs are dropped when they expire, and the oldest ones when a producer has too many. Each added
-//! entry prunes its own producer and the next one, so inactive producers disappear as long as
-//! others send.
+//! entry prunes its own producer and the next one. `producer_expiry` does the rest.
 
 use std::ops::ControlFlow;
 
@@ -23,6 +22,8 @@ type NameDigest = [u8; 16];
 
 /// Limit on the pruning of another producer's IDs for one entry.
 const PRUNED_MAX: usize = 100;
+/// Limit on the producers that one step of the background work prunes.
+const PRUNED_PRODUCERS_MAX: usize = 4;
 
 /// A stream's settings and counters for idempotent producers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -161,6 +162,36 @@ impl StreamView<'_> {
             Some([&id.to_bytes(), idempotency_key.id].concat()),
         );
         self.changes.insert(item::sent_by_id_key(&producer, id), Some(name.to_vec()));
+    }
+
+    /// Removes some expired IDs, and the producers that have none left. Returns the number of
+    /// producers visited, and when the next ID expires.
+    pub(super) fn prune_expired_ids(&mut self, now_ms: u64) -> (usize, Option<u64>) {
+        let (stats, prefix) = (self.metadata().producers, item::producer_key(&[]));
+        let (mut visited, mut expired, mut next_ms) = (0, Vec::new(), None);
+        self.for_each_item(&prefix, &prefix, |producer, _| {
+            let ids = item::sent_by_id_key(producer, StreamId::ZERO);
+            let (ids, mut first_ms) = (&ids[..ids.len() - 16], 0);
+            self.for_each_item(ids, ids, |id, _| {
+                first_ms = StreamId::from_bytes(id).ms;
+                ControlFlow::Break(())
+            });
+            let expiry_ms = first_ms.saturating_add(stats.duration_s() * 1000 + 1);
+            next_ms = Some(expiry_ms.min(next_ms.unwrap_or(u64::MAX)));
+            expired.extend(producer.first_chunk::<16>().copied().filter(|_| expiry_ms <= now_ms));
+            visited += 1;
+            match expired.len() {
+                PRUNED_PRODUCERS_MAX => ControlFlow::Break(()),
+                _ => ControlFlow::Continue(()),
+            }
+        });
+        for producer in expired {
+            if self.prune_producer(&producer, stats.oldest_ms(now_ms), usize::MAX, PRUNED_MAX) == 0
+            {
+                self.changes.insert(item::producer_key(&producer), None);
+            }
+        }
+        (visited, next_ms)
     }
 
     /// Removes all producers.

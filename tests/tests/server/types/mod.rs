@@ -5,6 +5,7 @@ mod fixture;
 mod moving;
 mod redis_snapshots;
 mod sketch_limits;
+mod streams;
 mod time_series;
 
 use eagle_resp::RespValue;

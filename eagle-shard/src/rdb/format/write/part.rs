@@ -60,14 +60,14 @@ impl<W: Write> Write for PartOutput<'_, W> {
 impl<'f, W: Write> RdbWriter<PartOutput<'f, W>> {
     /// Calls `write` with a writer whose keys are added to `file`. Its error fails the file.
     pub fn part_of(file: &'f Mutex<RdbWriter<W>>, write: impl FnOnce(&mut Self) -> io::Result<()>) {
-        let (format, compresses, listpack_form) = {
+        let (format, compresses, listpack_form, has_newest_streams) = {
             let file = lock(file);
-            (file.format, file.compressor.is_some(), file.listpack_form)
+            (file.format, file.compressor.is_some(), file.listpack_form, file.has_newest_streams)
         };
         let mut part =
             Self::new(PartOutput { file, locked: None, buffer: Vec::new() }, format, compresses);
         part.end_shared_block = Some(PartOutput::end_block);
-        part.listpack_form = listpack_form;
+        (part.listpack_form, part.has_newest_streams) = (listpack_form, has_newest_streams);
         let result = write(&mut part);
         if result.is_ok() && part.len > part.begin {
             part.end_block();

@@ -33,7 +33,7 @@ struct DatabaseSchedule {
 
 impl FieldExpirySchedule {
     /// Schedules a hash for `time`, unless it is scheduled earlier.
-    pub(super) fn schedule(&mut self, time: UnixMs, db: DbId, key: HashedKey) {
+    pub(crate) fn schedule(&mut self, time: UnixMs, db: DbId, key: HashedKey) {
         if self.time_of(db, key).is_some_and(|scheduled| scheduled <= time) {
             return;
         }
@@ -59,7 +59,7 @@ impl FieldExpirySchedule {
     }
 
     /// Removes and returns the hash that has been due for the longest time.
-    pub(super) fn pop_due(&mut self, now: UnixMs) -> Option<(DbId, HashedKey)> {
+    pub(crate) fn pop_due(&mut self, now: UnixMs) -> Option<(DbId, HashedKey)> {
         let firsts = self.databases.iter().filter_map(|(db, database)| {
             let (&(time, hash), &slot) = database.by_time.first_key_value()?;
             (time <= now).then_some((time, *db, HashedKey { slot, hash: KeyHash::from_raw(hash) }))
