@@ -202,6 +202,10 @@ impl ShardEngine {
             is_replicated: !source.is_client(),
             ignores_limits: source.is_replayed(),
             counts_lookups: !is_auxiliary,
+            is_in_script: matches!(
+                context.meta.reply_use,
+                ReplyUse::Script | ReplyUse::WritingScript
+            ),
             may_offload: scope.may_offload(),
             allows_oversized: writes && self.shared.features.version().allows_oversized_values(),
             has_redis_replica: self.replication.is_on()

@@ -136,6 +136,7 @@ struct SortOptions<'a> {
     is_alpha: bool,
     /// The argument index of the destination key.
     destination: Option<usize>,
+    is_in_script: bool,
 }
 
 impl<'a> SortOptions<'a> {
@@ -204,8 +205,8 @@ impl<'a> SortOptions<'a> {
     /// all if they are sorted, and otherwise those of the result.
     fn adapt_to_source(&mut self, order: SourceOrder, len: usize) -> Range<usize> {
         if self.is_unsorted && order == SourceOrder::Unordered {
-            if self.destination.is_some() {
-                // The stored result should not depend on the internal order of a set.
+            if self.destination.is_some() || self.is_in_script {
+                // What is stored should not depend on the internal order of a set.
                 (self.by, self.is_unsorted, self.is_alpha) = (None, false, true);
             } else {
                 self.is_reversed = false;
@@ -317,6 +318,9 @@ enum SourceOrder {
     Unordered,
 }
 
+/// Added to the order in a reply to `#elements`, which all later steps follow.
+const IN_SCRIPT: u8 = 0x80;
+
 fn fetch_elements(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = shard.find_for_read(call.db, shard.key(call.arg(1)?), call.now);
     // The command itself reports invalid options, and the wrong type.
@@ -324,9 +328,10 @@ fn fetch_elements(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.reply.null();
         return Ok(());
     };
+    query.is_in_script = shard.exec_options.is_in_script;
     let (open, mut bytes) = (|type_info| shard.entries(type_info, found), vec![b'?']);
     if let Ok((source, order)) = open_source(open) {
-        bytes[0] = order as u8;
+        bytes[0] = order as u8 | if query.is_in_script { IN_SCRIPT } else { 0 };
         bytes.extend_from_slice(&(source.len() as u64).to_le_bytes());
         stored_elements(open, &mut query)?.iter().for_each(|item| write_item(&mut bytes, item));
     }
@@ -341,7 +346,8 @@ fn fetched_elements<'v>(
 ) -> Result<PackedItems<'v>, Error> {
     let Some((order, rest)) = value.split_first() else { return Ok(PackedItems::from(value, 0)) };
     let (len, items) = rest.split_first_chunk().ok_or(Error::WrongType)?;
-    let is_ordered = *order == SourceOrder::Ordered as u8;
+    query.is_in_script = order & IN_SCRIPT != 0;
+    let is_ordered = order & !IN_SCRIPT == SourceOrder::Ordered as u8;
     let order = if is_ordered { SourceOrder::Ordered } else { SourceOrder::Unordered };
     query.adapt_to_source(order, u64::from_le_bytes(*len) as usize);
     Ok(PackedItems::from(items, 0))
@@ -607,6 +613,7 @@ fn sort_elements(
 
 fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut query = SortOptions::parse(call.args, call.spec.writes())?;
+    query.is_in_script = shard.exec_options.is_in_script;
     let key = shard.key(call.arg(1)?);
     let elements = match sources::find(shard, call, 1, key) {
         KeySource::Local | KeySource::Missing => ItemList::default(),

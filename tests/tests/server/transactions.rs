@@ -121,3 +121,17 @@ fn each_script_has_a_time_of_its_own() {
     assert_eq!(conn.call(&["ZCARD", "times"]), RespValue::Integer(100));
     assert_eq!(conn.call(&["EVAL", SCRIPT, "1", "times", "several turns"]), RespValue::Integer(1));
 }
+
+#[test]
+fn a_script_gets_the_members_of_an_unsorted_set_in_byte_order() {
+    // So equal sets give equal pages. With GET, the command has steps on several shards.
+    let server = ServerProcess::eagledb(&["--shards", "4"]);
+    let mut client = RawClient::connect(server.address());
+    client.call(&["SADD", "set", "pear", "apple", "quince", "date"]);
+    client.call(&["MSET", "n:apple", "apple", "n:date", "date"]);
+    let expected = RespValue::Array(["apple", "date"].map(|it| RespValue::Bulk(it.into())).into());
+    for get in ["'#'", "'n:*'"] {
+        let script = format!("return redis.call('SORT','set','BY','no','LIMIT',0,2,'GET',{get})");
+        assert_eq!(client.call(&["EVAL", &script, "0"]), expected, "{get}");
+    }
+}

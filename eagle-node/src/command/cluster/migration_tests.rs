@@ -144,3 +144,18 @@ fn a_multi_step_call_uses_only_keys_that_have_not_migrated() {
     assert_eq!(fixture.call(clients[0], "DBSIZE"), ":3\r\n");
     assert_eq!(fixture.requests_in_flight(), 0);
 }
+
+#[test]
+fn a_migrating_slot_redirects_expired_keys() {
+    // The key is still stored, because nothing removes it here.
+    let mut fixture = TestNode::clustered(1, &[]);
+    let client = fixture.connect(0);
+    fixture.cores[0].set_active_expiry(false);
+    assert_eq!(fixture.call(client, "SET b 1 PX 5"), "+OK\r\n");
+    let (slot, [from, to]) = (SlotNumber(SlotId::of(b"b")), [1, 2].map(|it| NodeId::new([it; 20])));
+    fixture.apply_entry(TopologyEntry::SlotMigrating { slot, from, to }).expect("it owns the slot");
+    fixture.advance(10);
+    fixture.tick();
+    assert_eq!(fixture.call(client, "GET b"), "-ASK 3300 10.0.0.2:7000\r\n");
+    assert_eq!(fixture.call(client, "DBSIZE"), ":1\r\n");
+}

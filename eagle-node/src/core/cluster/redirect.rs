@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
-    call::DbId,
+    call::{DbId, UnixMs},
     dash::HashedKey,
     slot::{SlotBits, SlotId},
     spec::{ChannelArgs, CommandFlags, CommandGroup, CommandSpec, CommandTraits},
@@ -127,6 +127,8 @@ pub(crate) struct SlotView {
     leader_seen_us: u64,
     /// The time of the last refresh, in monotonic microseconds.
     refreshed_us: u64,
+    /// The same by the wall clock.
+    refreshed_at: UnixMs,
     /// When this primary's lease expires, in monotonic microseconds. After that, another primary
     /// may have been elected. Only a primary with replicas or shared users needs a lease.
     lease_until_us: u64,
@@ -367,6 +369,7 @@ impl Core {
         let has_leader = slots.view.as_ref().is_some_and(|view| view.raft.leader.is_some());
         // `check_lease` may have read the clock after the turn began.
         slots.refreshed_us = slots.refreshed_us.max(now.mono_us);
+        slots.refreshed_at = if now.unix.0 > 0 { now.unix } else { slots.refreshed_at };
         if has_leader {
             slots.leader_seen_us = slots.refreshed_us;
         }
@@ -712,9 +715,8 @@ impl Core {
             // The core that owns the keys checks whether they are present, once it has loaded them.
             return None;
         }
-        let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) = keys
-            .filter(|key| SlotId::of(key) == slot)
-            .partition(|key| self.engine.shard.contains_key(DbId(0), self.hash_key(key)));
+        let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) =
+            keys.filter(|key| SlotId::of(key) == slot).partition(|key| self.has_unexpired_key(key));
         present.dedup();
         missing.dedup();
         match migrating_to {
@@ -726,6 +728,13 @@ impl Core {
             Some(to) => Some(SlotRedirect::Ask(slot, address(to))),
             None => (present.len() + missing.len() > 1).then_some(SlotRedirect::PartlyMigrated),
         }
+    }
+
+    /// Whether a key of a migrating slot is still here. A damaged one is.
+    fn has_unexpired_key(&self, key: &[u8]) -> bool {
+        let (shard, key) = (&self.engine.shard, self.hash_key(key));
+        let now = self.slot_view.as_ref().map_or(UnixMs(0), |slots| slots.refreshed_at);
+        shard.contains_key(DbId(0), key) && shard.expiry_of(DbId(0), key).is_none_or(|at| at > now)
     }
 
     /// The slot check for a request that came from another core or has waited. Responds with a
