@@ -7,11 +7,11 @@
 //! | command                         | effect                                     |
 //! | ------------------------------- | ------------------------------------------ |
 //! | `APPEND`, `LPUSH`, `ZADD`, ...  | verbatim                                   |
-//! | `SET`, `SETEX`, `INCRBYFLOAT`   | `SET` with `PXAT`                          |
+//! | `SET`, `SETEX`, `INCRBYFLOAT`   | `SET` with `PXAT` or `KEEPTTL`             |
 //! | `EXPIRE`, `GETEX`, `GETDEL`     | `PEXPIREAT`, `PERSIST` or `DEL`            |
 //! | `SPOP`, `BLPOP`, `BLMPOP`       | `SREM`, `LPOP`, `LMPOP`                    |
 //! | `LMOVEM`                        | `RPUSH` and `LPOP`, each from its end      |
-//! | `HEXPIRE`, `HSETEX`, `HGETDEL`  | `HDEL`, `HSET`, `HPEXPIREAT`               |
+//! | `HEXPIRE`, `HSETEX`, `HGETDEL`  | `HDEL`, `HSET`, `HPEXPIREAT`, `HPERSIST`   |
 //! | `XADD`, `XTRIM`, `XREADGROUP`   | with IDs, lengths and times                |
 //! | `XDELEX`, `XACKDEL`             | `XDEL`, `XACK`                             |
 //! | `XNACK`, `XCFGSET`              | verbatim, as newer-only commands           |
@@ -229,7 +229,8 @@ impl Shard {
             }
             ReplEffect::SetStrings => {
                 let keys = executed.spec.key_indices(args);
-                keys.for_each(|at| self.propagate_string(executed.db, &args[at], out));
+                let keeps_ttl = !self.has_event(KeyEvent::EXPIRE);
+                keys.for_each(|at| self.propagate_string(executed.db, &args[at], keeps_ttl, out));
             }
             ReplEffect::ExpiryOrDelete => self.propagate_expiry(executed.db, &args[1], out),
             ReplEffect::Popped(name) => {
@@ -247,7 +248,9 @@ impl Shard {
                 }
                 None => self.propagate_key(executed.db, &args[1], out),
             },
-            ReplEffect::HashFields { step } => self.propagate_fields(executed, step, out),
+            ReplEffect::HashFields { step, sets_values } => {
+                self.propagate_fields(executed, (step, sets_values), out);
+            }
             ReplEffect::RestorePayload => self.propagate_restore(executed.db, args, out),
             ReplEffect::VerbatimSeparate => {
                 let name = executed.spec.name.as_bytes();
@@ -295,13 +298,19 @@ impl Shard {
         (key, self.find_even_if_expired(db, key))
     }
 
+    /// Whether the command has caused this event.
+    fn has_event(&self, event: KeyEvent) -> bool {
+        self.changes.modified().any(|change| change.event == event)
+    }
+
     /// Propagates the current value of a string.
-    fn propagate_string(&self, db: DbId, key: &[u8], out: &mut EffectBuffer) {
+    fn propagate_string(&self, db: DbId, key: &[u8], keeps_ttl: bool, out: &mut EffectBuffer) {
         let Some(found) = self.peek_bytes(db, key).1 else { return out.add(&[b"DEL", key]) };
         let Ok(string) = self.string(found) else { return self.propagate_key(db, key, out) };
         let mut buffer = Vec::new();
         let value = string.as_contiguous(&mut buffer);
         match self.expiry(found) {
+            Some(_) if keeps_ttl => out.add(&[b"SET", key, value, b"KEEPTTL"]),
             Some(UnixMs(time)) => {
                 out.add(&[b"SET", key, value, b"PXAT", time.to_string().as_bytes()]);
             }
@@ -338,21 +347,24 @@ impl Shard {
     fn propagate_fields(
         &self,
         executed: &ExecutedCommand<'_>,
-        step: usize,
+        (step, sets_values): (usize, bool),
         out: &mut EffectBuffer,
     ) {
         let (args, key) = (executed.args, &executed.args[1]);
+        let fields = named_fields(args, step);
         let Some(found) = self.peek_bytes(executed.db, key).1 else {
+            // The first gives a replica's subscribers the event `hdel`.
+            out.add(&[&[b"HDEL", key], &fields[..]].concat());
             return out.add(&[b"DEL", key]);
         };
         let Ok(hash) = self.entries(&crate::value::HASH, found) else {
             return self.propagate_key(executed.db, key, out);
         };
-        let fields = named_fields(args, step);
         let (mut deleted, mut set) = (Vec::new(), Vec::new());
         for field in &fields {
             match hash.get(field) {
-                Some(value) => set.extend([*field, value]),
+                Some(value) if sets_values => set.extend([*field, value]),
+                Some(_) => {}
                 None => deleted.push(*field),
             }
         }
@@ -362,6 +374,11 @@ impl Shard {
         if !set.is_empty() {
             // `HSET` clears the TTL of a field.
             out.add(&[&[b"HSET", key], &set[..]].concat());
+        }
+        if !sets_values && self.has_event(KeyEvent::HPERSIST) {
+            let count = fields.len().to_string();
+            let head = [b"HPERSIST", key, b"FIELDS", count.as_bytes()];
+            out.add_for_newer_servers(&[&head[..], &fields[..]].concat());
         }
         let timed = fields.iter().filter_map(|field| Some((*field, hash.field_expiry(field)??)));
         out.add_field_expiries(key, timed);

@@ -169,10 +169,10 @@ impl<'a> MsetBatch<'a> {
 
     /// Emits the keyspace events for a key that was set.
     fn notify_set(&self, shard: &mut Shard, db: DbId, key: KeyRef<'_>) {
-        shard.notify(db, key, KeyEvent::STORED);
         if matches!(self.expiry, MsetExpiry::At(_)) {
             shard.notify(db, key, KeyEvent::EXPIRE);
         }
+        shard.notify(db, key, KeyEvent::STORED);
     }
 
     /// Whether the keys may be set, if `found` of `keys` exist.

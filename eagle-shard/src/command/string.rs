@@ -365,20 +365,18 @@ fn store_string(
 ) -> Result<(), Error> {
     let has_passed = expires_at.is_some_and(|expires_at| expires_at <= call.now)
         && !shard.exec_options.is_replicated;
-    match old {
-        Some(found) if has_passed => shard.remove(call.db, key, found),
-        None if has_passed => shard.notify(call.db, key, KeyEvent::NEW),
-        _ => {
-            shard.put_string(call.db, key, old, value, expires_at, StringEncoding::Auto)?;
-            shard.notify_overwrite(call.db, key, old);
+    if has_passed {
+        if let Some(found) = old {
+            shard.remove(call.db, key, found);
+            shard.notify(call.db, key, KeyEvent::DEL);
         }
+        return Ok(());
     }
+    shard.put_string(call.db, key, old, value, expires_at, StringEncoding::Auto)?;
+    shard.notify_overwrite(call.db, key, old);
     shard.notify(call.db, key, KeyEvent::STORED);
     if expires {
         shard.notify(call.db, key, KeyEvent::EXPIRE);
-    }
-    if has_passed {
-        shard.notify(call.db, key, KeyEvent::EXPIRED);
     }
     Ok(())
 }

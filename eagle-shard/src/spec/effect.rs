@@ -33,6 +33,8 @@ pub enum ReplEffect {
     HashFields {
         /// Arguments per field.
         step: usize,
+        /// Whether it may change their values, and not only their expiry.
+        sets_values: bool,
     },
     /// The payload that it restored, and when the key expires.
     RestorePayload,

@@ -120,18 +120,18 @@ impl ServerPair {
         }
         Self { servers, mode, metric, compared: BTreeSet::new(), differences: Vec::new() }
     }
+}
 
-    /// The data commands with keys that Redis has.
-    fn common_commands(&mut self) -> BTreeSet<&'static str> {
-        let specs = eagle_shard::command::all_commands()
-            .flat_map(|spec| std::iter::once(spec).chain(spec.subcommands))
-            .filter(|spec| !spec.keys.is_empty());
-        let is_known = |name: &&str| {
-            let info = call(&mut self.servers[1], &[b"COMMAND", b"INFO", name.as_bytes()]);
-            info != RespValue::Array(vec![RespValue::Null])
-        };
-        specs.map(|spec| spec.name).filter(is_known).collect()
-    }
+/// The data commands with keys that Redis has.
+pub(crate) fn common_commands(redis: &mut ServerTarget) -> BTreeSet<&'static str> {
+    let specs = eagle_shard::command::all_commands()
+        .flat_map(|spec| std::iter::once(spec).chain(spec.subcommands))
+        .filter(|spec| !spec.keys.is_empty());
+    let is_known = |name: &&str| {
+        let info = call(redis, &[b"COMMAND", b"INFO", name.as_bytes()]);
+        info != RespValue::Array(vec![RespValue::Null])
+    };
+    specs.map(|spec| spec.name).filter(is_known).collect()
 }
 
 impl TranscriptTarget for ServerPair {
@@ -203,7 +203,7 @@ fn compare(metric: Metric, server: usize) {
         let (mut common, mut compared) = (BTreeSet::new(), BTreeSet::from(UNCOMPARED));
         for mode in [ClockMode::Stopped, ClockMode::Frozen, ClockMode::Real] {
             let mut pair = ServerPair::start(mode, metric, arguments);
-            common = pair.common_commands();
+            common = common_commands(&mut pair.servers[1]);
             for (name, (_, transcript)) in &transcripts {
                 if transcript.clock_mode() == mode
                     && common.iter().any(|it| it.split('|').next() == Some(name))

@@ -278,8 +278,16 @@ fn random_commands_emit_the_events_of_redis() {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
             let [(reply, mut received), (_, mut expected)] =
                 probes.each_mut().map(|probe| probe.events_of(&args));
-            // An expiry in the past deletes the key immediately here, but lazily in Redis. Also, a
-            // command that fails on a wrong type has looked up more keys here.
+            // An expiry in the past deletes the key immediately here, but lazily in Redis 7.0.
+            // A command that fails on a wrong type has looked up more keys here.
+            let has = |events: &[ChannelMessage], name| events.iter().any(|it| it.1 == name);
+            if args[0].eq_ignore_ascii_case(b"SET")
+                && has(&expected, "expire")
+                && !has(&received, "set")
+            {
+                assert_eq!(probes[1].events_of(&[b"EXISTS", args[1]]).0, RespValue::Integer(0));
+                continue;
+            }
             let is_refused = matches!(reply, RespValue::Error(_));
             for events in [&mut received, &mut expected] {
                 let is = |name: &str, (channel, message): &ChannelMessage| {

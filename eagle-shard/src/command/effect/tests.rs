@@ -50,15 +50,14 @@ fn nondeterministic_commands_are_propagated_as_results() {
         ("SET a 1 EX 10", "SET a 1 PXAT 1700000010000"),
         ("APPEND a 2", "append a 2"),
         ("INCRBYFLOAT b 1.5", "SET b 1.5"),
+        ("INCRBYFLOAT a 1", "SET a 13 KEEPTTL"),
         ("EXPIRE a 5", "PEXPIREAT a 1700000005000"),
         ("GETDEL a", "DEL a"),
         ("SADD s only", "sadd s only"),
         ("SPOP s", "SREM s only"),
         ("HSET h f v g w i x", "hset h f v g w i x"),
-        (
-            "HPEXPIREAT h 1800000000000 FIELDS 2 f g",
-            "HSET h f v g w HPEXPIREAT h 1800000000000 FIELDS 2 f g",
-        ),
+        ("HPEXPIREAT h 1800000000000 FIELDS 2 f g", "HPEXPIREAT h 1800000000000 FIELDS 2 f g"),
+        ("HGETEX h PERSIST FIELDS 1 f", "HPERSIST h FIELDS 1 f"),
         ("GET b", ""),
         ("DEL none", ""),
     ] {

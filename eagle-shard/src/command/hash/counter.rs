@@ -45,7 +45,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hincrbyfloat",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: true },
         syntax: "key field increment:double",
         arity: 4,
         flags: CommandFlags::WRITE_DENYOOM_FAST,

@@ -65,7 +65,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hexpire",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key seconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
         summary: "Makes hash fields expire after a number of seconds.",
@@ -76,7 +76,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hexpireat",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key unix-time-seconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
         summary: "Makes hash fields expire at a Unix time in seconds.",
@@ -97,7 +97,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hgetdel",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
         keys: &[KeySpec::one(1, KeyFlags::RW_ACCESS_DELETE)],
@@ -112,7 +112,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hgetex",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST] FIELDS {fields: numfields:integer field...}",
         arity: -5,
@@ -129,7 +129,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hpersist",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key FIELDS {fields: numfields:integer field...}",
         arity: -5,
         summary: "Clears the TTLs of hash fields, so that they do not expire.",
@@ -140,7 +140,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hpexpire",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: numfields:integer \
                  field...}",
         summary: "Makes hash fields expire after a number of milliseconds.",
@@ -151,7 +151,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hpexpireat",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 1 },
+        repl_effect: ReplEffect::HashFields { step: 1, sets_values: false },
         syntax: "key unix-time-milliseconds [condition: NX | XX | GT | LT] FIELDS {fields: \
                  numfields:integer field...}",
         summary: "Makes hash fields expire at a Unix time in milliseconds.",
@@ -181,7 +181,7 @@ pub(in crate::command) const COMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "hsetex",
         work: WorkBound::Arguments,
-        repl_effect: ReplEffect::HashFields { step: 2 },
+        repl_effect: ReplEffect::HashFields { step: 2, sets_values: true },
         syntax: "key [condition: FNX | FXX] [expiration: EX seconds | PX milliseconds | EXAT \
                  unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS {fields: \
                  numfields:integer {data: field value}...}",

@@ -363,7 +363,7 @@ fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
     wait_until(&primary, "the snapshot is sent", || {
         info(&primary, "slave0").contains("state=online")
     });
-    pipeline(&primary, &[&TRANSFER[..], &["HEXPIRE session 6000 FIELDS 1 token"]].concat());
+    pipeline(&primary, &[&TRANSFER[..], &["HSETEX session EX 6000 FIELDS 1 token new"]].concat());
     send_command(&primary, "SET the end");
     let mut stream = Vec::new();
     while !stream.ends_with(b"end\r\n") {
