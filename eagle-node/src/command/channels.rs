@@ -95,10 +95,14 @@ fn publish_message(
     call: &mut NodeCall<'_>,
     subscription_kind: SubscriptionKind,
 ) -> Result<StartOutcome, Error> {
+    if core.waits_for_event_order(call.session) {
+        return Ok(StartOutcome::Waits);
+    }
     let cores = core.subscriber_cores(&call.args[1]);
     let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
-    let is_local =
-        cores.is_empty() || is_in_order && cores == [core.id()] && core.has_delivered_all();
+    let gate = if cores.is_empty() { None } else { core.message_gate(call.session, &cores) };
+    let is_local = cores.is_empty()
+        || cores == [core.id()] && (gate.is_some() || is_in_order && core.has_delivered_all());
     // `has_credit` is flow control: only so many requests may be in flight to a core.
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
         return Ok(StartOutcome::RetryLater);
@@ -115,10 +119,10 @@ fn publish_message(
         core.broadcast_to_cluster(call.session, channel, message);
     }
     if is_local {
-        let count = if cores.is_empty() {
-            0
-        } else {
-            core.deliver_message(subscription_kind, channel, message, None)
+        let count = match gate {
+            _ if cores.is_empty() => 0,
+            Some(gate) => core.publish_gated(subscription_kind, call.args, gate),
+            None => core.deliver_message(subscription_kind, channel, message, None),
         };
         call.reply.integer(count as i64);
         return Ok(StartOutcome::Replied);

@@ -515,6 +515,7 @@ impl Core {
             && self.sessions.moves.is_idle()
             && self.peers.is_idle()
             && self.ongoing.is_idle()
+            && self.engine.publication_gates.is_empty()
             && self.engine.has_finished_transactions()
             && self.sessions.all.connections().all(|session| {
                 session.close_state == CloseState::Closed || session.replies.is_idle()

@@ -12,6 +12,7 @@ use eagle_shard::memory::{
 use crate::{
     engine::{
         ShardEngine,
+        publication_gates::GateOwner,
         request::{RequestContext, RequestSource},
     },
     origin::{ClientId, TurnTime},
@@ -68,6 +69,7 @@ impl ShardEngine {
     /// transaction has locked the keys with these hashes, or all, or none.
     pub(crate) fn finish(&mut self, client: ClientId, keys: &[u64], is_all_keys: bool) {
         self.commit_participant(client, keys, is_all_keys);
+        self.publication_gates.end(GateOwner::Part(client));
         // The end of the transaction is in the replication stream by now.
         keys.iter().for_each(|hash| self.gate.replicas.mark_dirty(Some(*hash)));
         if is_all_keys {
@@ -108,7 +110,7 @@ impl ShardEngine {
     /// That is not worth it in a cache, which may lose any key, or for a replica, which syncs
     /// again. There only the command fails. So does a command whose only write this is.
     #[cold]
-    pub(super) fn abort_for_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
+    pub(crate) fn abort_for_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
         if !self.must_finish(client)
             || !context.meta.follows_other_writes()
             || self.shard.evicts_all_keys()

@@ -19,6 +19,7 @@ pub(crate) mod lifecycle;
 pub mod locks;
 pub(crate) mod memory_limit;
 mod memory_pressure;
+pub(crate) mod publication_gates;
 mod removals;
 pub mod replication;
 pub mod request;
@@ -116,6 +117,7 @@ pub struct ShardEngine {
     pub(crate) replica_local_keys: ReplicaLocalKeys,
     /// Two-phase commit: the transactions in which this core takes part.
     transactions: TransactionTable,
+    pub(crate) publication_gates: publication_gates::PublicationGates,
     /// This core's state in the current epoch, a round in which the cores agree on which
     /// transactions are synced everywhere.
     pub(crate) epoch: EpochState,
@@ -173,6 +175,7 @@ impl ShardEngine {
             journal: JournalRecorder::default(),
             replica_local_keys: ReplicaLocalKeys::default(),
             transactions: TransactionTable::default(),
+            publication_gates: publication_gates::PublicationGates::default(),
             epoch: EpochState::default(),
             memory: MemoryAccounting::default(),
             pressure: MemoryPressure::default(),

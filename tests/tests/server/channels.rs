@@ -98,3 +98,66 @@ fn a_full_sync_publishes_no_events() {
     writer.call(&["SET", "later", "1"]);
     assert_eq!(next(&mut reader), ["pmessage", "later"]);
 }
+
+#[test]
+fn the_events_of_a_transaction_are_in_the_order_of_its_commands() {
+    // Its keys are on all shards, and it publishes a message in between.
+    for lends in ["yes", "no"] {
+        let options = ["--shards", "4", "--notify-keyspace-events", "E$", "--lend-cores", lends];
+        let node = ServerProcess::eagledb(&options);
+        let [mut subscriber, mut writer, ..] = connect_four(&node);
+        subscriber.call(&["PSUBSCRIBE", "*"]);
+        let line =
+            |nth| if nth == 9 { format!("PUBLISH room {nth}") } else { format!("SET {nth} 1") };
+        let lines = String::from_iter((0..20).map(|nth| line(nth) + "\r\n"));
+        for _ in 0..ROUNDS {
+            writer.write(format!("MULTI\r\n{lines}EXEC\r\n").as_bytes()).expect("it reads");
+            (0..20).for_each(|nth| assert_eq!(next(&mut subscriber)[1], nth.to_string()));
+            (0..22).for_each(|_| drop(writer.reply().expect("a reply")));
+        }
+    }
+}
+
+#[test]
+fn a_subscriber_hears_only_of_a_write_that_is_acknowledged() {
+    // The second sync of each case fails. A subscriber that misses something is closed.
+    let script = "redis.call('PUBLISH','room',1) redis.call('MSET','a',1,'b',1,'c',1)";
+    for options in
+        [&["--shards", "1"][..], &["--shards", "4"], &["--shards", "4", "--lend-cores", "no"]]
+    {
+        for (channel, lines) in [
+            ("__keyevent@0__:set", "SET a 1".to_owned()),
+            ("__keyspace@0__:a", "MSET a 1 b 1 c 1".to_owned()),
+            ("room", "MULTI\r\nPUBLISH room 1\r\nSET a 1\r\nSET b 1\r\nEXEC".to_owned()),
+            ("room", format!("EVAL \"{script}\" 3 a b c")),
+        ] {
+            let own =
+                "--pool file --sync always --enable-debug-command yes --notify-keyspace-events";
+            let own =
+                Vec::from_iter(own.split(' ').chain([if channel == "room" { "" } else { "KE$" }]));
+            let node = ServerProcess::eagledb(&[options, &own].concat());
+            let [mut subscriber, mut writer, mut admin, _] = connect_four(&node);
+            subscriber.call(&["SUBSCRIBE", channel]);
+            let mut write = || {
+                writer.write(format!("{lines}\r\n").as_bytes()).expect("it reads");
+                lines.lines().all(|_| writer.reply().is_ok())
+            };
+            assert!(write());
+            assert_eq!(next(&mut subscriber)[0], "message");
+            admin.call(&["DEBUG", "STORAGE", "FAIL-SYNC", "5"]);
+            assert!(!write(), "{options:?} {lines}");
+            admin.call(&["PUBLISH", channel, "fence"]);
+            let is_fence =
+                |it: &_| matches!(it, RespValue::Array(parts) if text(&parts[2]) == "fence");
+            let heard = subscriber.reply();
+            assert!(
+                heard.as_ref().map_or_else(is_closed, is_fence),
+                "{options:?} {lines}: {heard:?}"
+            );
+        }
+    }
+}
+
+fn is_closed(error: &std::io::Error) -> bool {
+    !matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut)
+}

@@ -133,7 +133,7 @@ impl Core {
         self.ongoing.keyspace_events.current_client = client;
         let executed = self.engine.execute(client, context, out, references, run);
         if !self.engine.changes.is_empty() {
-            self.notify_changes();
+            self.notify_changes(client.map(|client| (client, &context.meta)));
         }
         if !self.engine.locks.is_empty() {
             self.invalidate_expired_keys(context);

@@ -112,7 +112,7 @@ impl Core {
             CommandRoute::Keys(_) | CommandRoute::Split(_) => self.has_single_owner(context, owner),
             _ => false,
         };
-        if linked::waits_for_links(self, session, context) {
+        if linked::waits_for_links(self, session, context) || self.waits_for_event_order(session) {
             return DispatchFlow::Wait;
         }
         let linked_plan = linked::plan(self, session, context, has_single_owner);

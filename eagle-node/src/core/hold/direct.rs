@@ -57,6 +57,7 @@ use crate::{
             sync_round,
         },
         execute::{NoReply, batch_for_read},
+        publication_gates::GateOwner,
         request::{LockRange, RequestContext, RequestKind, RequestMeta, RequestScope},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -485,7 +486,9 @@ fn call_synced(
     // The held core has no reply that waits, so it needs no sync round of its own.
     let meta = RequestMeta { durability: DurabilityLevel::Written, ..context.meta };
     let replicated = call(home, to, &RequestContext { meta, ..*context }, keys, out)?;
+    let owner = GateOwner::Part((home.id, current(home).conn));
     let core = core_at(home, to);
+    core.engine.publication_gates.require_sync(owner);
     let needs_replicas = replicated.is_some() || batch_for_read(&core.engine, context) > 0;
     let unsynced = match context.meta.spec.writes() {
         _ if !core.engine.gate.commits_need_file_io() => None,

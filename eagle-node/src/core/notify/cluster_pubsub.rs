@@ -49,7 +49,9 @@ impl Core {
         if !has_others || session.is_internal() {
             return;
         }
-        let out = &mut self.ongoing.cluster_broadcast;
+        let gate = self.message_gate(session, &[]);
+        let gated = self.engine.publication_gates.broadcast_buffer(gate);
+        let out = gated.unwrap_or(&mut self.ongoing.cluster_broadcast);
         encode_into(out, [b"PUBLISH", channel, message]);
     }
 

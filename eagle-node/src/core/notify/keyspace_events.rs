@@ -9,7 +9,8 @@
 //!
 //! **Order.** All subscribers get the events and the messages of `PUBLISH` in one order, that of
 //! execution. Each gets a [number](crate::shared::subscribers::numbers) for each core with
-//! subscribers when its command runs, and that core delivers them by their numbers.
+//! subscribers when its command runs, and that core delivers them by their numbers. What a write
+//! or a transaction publishes also waits for its [gate](crate::engine::publication_gates).
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
@@ -35,7 +36,11 @@ use crate::{
             report::{ReportPayload, SubscriptionKind},
         },
     },
-    origin::CoreId,
+    engine::{
+        durability::commit_gate::DurabilityLevel, publication_gates::GateOwner,
+        request::RequestMeta,
+    },
+    origin::{ClientId, CoreId},
     shared::client_memory::SharedCopy,
 };
 
@@ -83,9 +88,15 @@ impl Core {
         }
     }
 
-    /// Distributes the changes that the engine has collected.
+    /// Distributes the changes that the engine has collected, which a client's `command` may have
+    /// caused.
     #[cold]
-    pub(crate) fn notify_changes(&mut self) {
+    pub(crate) fn notify_changes(&mut self, command: Option<(ClientId, &RequestMeta)>) {
+        let write = command.filter(|(_, meta)| meta.spec.writes());
+        let gate = write.filter(|_| self.engine.gates_publications()).map(|(client, meta)| {
+            let is_part = meta.scope.is_locked();
+            (if is_part { GateOwner::Part(client) } else { GateOwner::Turn }, meta.durability)
+        });
         let mut changes = std::mem::take(&mut self.engine.changes);
         let mut published = self.ongoing.keyspace_events.notify_flags.classes();
         if !published.is_empty() && self.shared.loading.is_loading() {
@@ -112,7 +123,7 @@ impl Core {
                 && !change.event.name.is_empty()
                 && !is_foreign_change(&self.engine.shard, &change)
             {
-                self.send_keyspace_event(change);
+                self.send_keyspace_event(change, gate);
             }
         }
         if !self.can_serve_blocked() || !self.engine.locks.is_empty() {
@@ -122,14 +133,23 @@ impl Core {
         self.engine.changes = changes;
     }
 
-    fn send_keyspace_event(&mut self, change: KeyChange<'_>) {
+    fn send_keyspace_event(
+        &mut self,
+        change: KeyChange<'_>,
+        gate: Option<(GateOwner, DurabilityLevel)>,
+    ) {
         let mut cores =
             SmallVec::<_, 8>::from(self.ongoing.keyspace_events.subscriber_cores.cores());
         // A dropped event gets no number, for which its core would wait.
         cores.retain(|core| self.events_for(*core).accepts(change.event, change.key));
         let numbers = self.shared.publication_numbers(self.cores).take(&cores);
+        let gate = gate.filter(|_| !cores.is_empty()).map_or(0, |(owner, level)| {
+            let gate = self.engine.publication_gates.open(owner, level);
+            gate.add_receivers(&cores);
+            gate.number
+        });
         for (core, number) in cores.into_iter().zip(numbers) {
-            let event = PeerEvent::Keyspace(number, change.event);
+            let event = PeerEvent::Keyspace(number, change.event, gate);
             self.events_for(core).add(event, change.db, change.key);
         }
     }
@@ -153,37 +173,62 @@ impl Core {
         true
     }
 
-    /// Serves this core's part of `PUBLISH`. The fourth argument is its number.
+    /// Whether a command of an `EXEC` must wait for the earlier ones, so that their events are in
+    /// order although they run on several shards. If so, stops the session.
+    #[inline]
+    pub(crate) fn waits_for_event_order(&mut self, session: &mut Session) -> bool {
+        let events = &mut self.ongoing.keyspace_events;
+        let is_exec = session.transaction.as_ref().is_some_and(|it| it.is_exec());
+        if !is_exec || !session.replies.has_pending_effects() {
+            return false;
+        }
+        let of_commands = events.notify_flags.classes() - EventClass::EXPIRED - EventClass::EVICTED;
+        events.subscriber_cores.refresh(&self.shared.keyspace_subscribers);
+        let waits = !of_commands.is_empty() && events.has_subscribers();
+        if waits {
+            session.stop_reason = StopReason::AwaitsReplies;
+        }
+        waits
+    }
+
+    /// Serves this core's part of `PUBLISH`. The fourth argument has its number and its gate.
     pub(crate) fn publish_in_order(
         &mut self,
         kind: SubscriptionKind,
         (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
         request: ReportRequest,
     ) {
+        let [number, gate] = [0, 1].map(|nth| u64::from_le_bytes(args[3].as_chunks().0[nth]));
+        let message = shared.as_ref().map_or(&args[2], |shared| shared.bytes());
+        // A shared message has taken credit, as if it were in the request.
+        let request_bytes = request.request_bytes + message.len() - args[2].len();
+        let (from, mut request) = (request.from, Some(ReportRequest { request_bytes, ..request }));
+        if let Some(request) = request.take_if(|_| gate > 0) {
+            // Its transaction cannot end without the count.
+            let count = self.count_receivers(kind, &args[1]);
+            self.send_report(request, ReportPayload::Counts(vec![count]));
+        }
         let events = &mut self.ongoing.keyspace_events;
-        let number = u64::from_le_bytes(args[3].as_chunks().0[0]);
-        if number == events.delivered {
+        if gate == 0 && number == events.delivered {
             events.advance();
-            self.publish_message(kind, (args, shared.as_ref()), request);
+            self.publish_message(kind, (args, shared), request);
         } else {
-            events.add_pending(
-                number,
-                PendingPublication::Message(kind, args.into(), shared, request),
-            );
+            let message = PendingPublication::Message(kind, args.into(), shared, request);
+            events.add_pending(number, (from, gate), message);
         }
     }
 
     fn publish_message(
         &mut self,
         kind: SubscriptionKind,
-        (args, shared): (Args<'_>, Option<&Arc<SharedCopy>>),
-        mut request: ReportRequest,
+        (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
+        request: Option<ReportRequest>,
     ) {
-        let message = shared.map_or(&args[2], |shared| shared.bytes());
-        // A shared message has taken credit, as if it were in the request.
-        request.request_bytes += message.len() - args[2].len();
-        let count = self.deliver_message(kind, &args[1], message, shared.cloned());
-        self.send_report(request, ReportPayload::Counts(vec![count]));
+        let message = shared.as_ref().map_or(&args[2], |shared| shared.bytes());
+        let count = self.deliver_message(kind, &args[1], message, shared.clone());
+        if let Some(request) = request {
+            self.send_report(request, ReportPayload::Counts(vec![count]));
+        }
     }
 
     /// Handles events from another core or from this one.
@@ -197,9 +242,12 @@ impl Core {
         }
         for (event, db, key) in events.iter() {
             match event {
-                PeerEvent::Keyspace(number, event) => {
+                PeerEvent::GateSettled { number, is_lost } => {
+                    self.on_settled((from, number), is_lost);
+                }
+                PeerEvent::Keyspace(number, event, gate) => {
                     let event = PendingPublication::Event(event, db, key.into());
-                    self.ongoing.keyspace_events.add_pending(number, event);
+                    self.ongoing.keyspace_events.add_pending(number, (from, gate), event);
                 }
                 PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
                 PeerEvent::NameUse { kind, is_added } => {
@@ -224,7 +272,7 @@ impl Core {
         self.engine.collect_changes();
         if !self.engine.changes.is_empty() {
             self.ongoing.keyspace_events.current_client = None;
-            self.notify_changes();
+            self.notify_changes(None);
         }
     }
 
@@ -242,6 +290,9 @@ impl Core {
         self.notify_auto_removals();
         if self.ongoing.tracking.has_lost_slots() {
             self.invalidate_lost_slots();
+        }
+        if !self.engine.publication_gates.is_empty() {
+            self.settle_gates();
         }
         self.handle_local_events();
         let events = &self.ongoing.keyspace_events;
@@ -265,8 +316,9 @@ impl Core {
             match self.ongoing.keyspace_events.advance().expect("it is due") {
                 PendingPublication::Event(event, db, key) => self.publish_event(event, db, &key),
                 PendingPublication::Message(kind, args, shared, request) => {
-                    self.publish_message(kind, (args.as_args(), shared.as_ref()), request);
+                    self.publish_message(kind, (args.as_args(), shared), request);
                 }
+                PendingPublication::Dropped => {}
             }
         }
         let KeyspaceEvents { waiters, delivered, pending, .. } = &mut self.ongoing.keyspace_events;

@@ -1,8 +1,9 @@
 //! Push messages to clients: pub/sub messages (`pubsub`), keyspace events (`keyspace_events`),
 //! invalidations (`tracking`) and `MONITOR` lines (`monitor`). `WATCH` (`watch`) is driven by the
-//! same key changes.
+//! same key changes. `gates` holds events and messages back until their writes are durable.
 
 pub(crate) mod cluster_pubsub;
+mod gates;
 pub(crate) mod keyspace_events;
 pub mod monitor;
 pub(crate) mod pubsub;

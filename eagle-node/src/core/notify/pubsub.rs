@@ -256,6 +256,25 @@ impl Core {
         all
     }
 
+    /// The clients of this core that would get a message, once for each of their subscriptions.
+    pub(super) fn receivers(
+        &self,
+        kind: SubscriptionKind,
+        channel: &[u8],
+    ) -> impl Iterator<Item = ConnId> {
+        let tables = &self.ongoing.channels.tables;
+        let patterns = tables[SubscriptionKind::Pattern as usize].iter().filter(move |(it, _)| {
+            kind != SubscriptionKind::Shard
+                && glob::matches(it, channel, glob::MatchCase::Sensitive)
+        });
+        let lists = tables[kind as usize].get(channel).into_iter();
+        lists.chain(patterns.map(|(_, clients)| clients)).flatten().copied()
+    }
+
+    pub(super) fn count_receivers(&self, kind: SubscriptionKind, channel: &[u8]) -> u64 {
+        self.receivers(kind, channel).count() as u64
+    }
+
     /// Sends a message to the subscribers on this core. Returns how many times it was sent.
     /// `shared` is a copy of it, if one exists.
     pub(crate) fn deliver_message(

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 use crate::{
     config::NotifyFlags,
     core::rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
-    origin::{ClientId, ConnId},
+    origin::{ClientId, ConnId, CoreId},
     shared::{
         client_memory::SharedCopy,
         subscribers::{SubscriberCores, tracking::PrefixRegistration},
@@ -266,9 +266,15 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 #[derive(Debug)]
 pub(super) enum PendingPublication {
     Event(KeyEvent, DbId, Box<[u8]>),
-    /// The arguments of a `PUBLISH`, whose request gets the number of receivers.
-    Message(SubscriptionKind, OwnedArgs, Option<Arc<SharedCopy>>, ReportRequest),
+    /// The arguments of a `PUBLISH`. Its request gets the number of receivers, unless that was
+    /// counted when it arrived.
+    Message(SubscriptionKind, OwnedArgs, Option<Arc<SharedCopy>>, Option<ReportRequest>),
+    /// One whose write was not acknowledged.
+    Dropped,
 }
+
+/// The core and the number of the gate that holds a publication. That number is 0 if none does.
+pub(super) type GateId = (CoreId, u64);
 
 /// A core's state for distributing key changes.
 #[derive(Debug, Default)]
@@ -286,7 +292,9 @@ pub(crate) struct KeyspaceEvents {
     /// How many events and messages this core has delivered, which is the number of the next.
     pub(super) delivered: u64,
     /// That one and the later ones, as far as they have arrived.
-    pub(super) pending: VecDeque<Option<PendingPublication>>,
+    pub(super) pending: VecDeque<Option<(GateId, PendingPublication)>>,
+    /// The last gate that each core has settled.
+    settled: Vec<u64>,
     /// The clients whose next command waits until so many are delivered, in ascending order.
     pub(super) waiters: VecDeque<(u64, ConnId)>,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores
@@ -297,22 +305,34 @@ pub(crate) struct KeyspaceEvents {
 
 impl KeyspaceEvents {
     /// Keeps an event or a message until it is the next.
-    pub(super) fn add_pending(&mut self, number: u64, publication: PendingPublication) {
+    pub(super) fn add_pending(
+        &mut self,
+        number: u64,
+        gate: GateId,
+        publication: PendingPublication,
+    ) {
         let at = number.checked_sub(self.delivered).expect("each number arrives once") as usize;
         self.pending.resize_with(self.pending.len().max(at + 1), || None);
-        self.pending[at] = Some(publication);
+        self.pending[at] = Some((gate, publication));
+    }
+
+    /// Records that the gates of a core are settled up to this one.
+    pub(super) fn settle(&mut self, (core, number): GateId) {
+        self.settled.resize(self.settled.len().max(core.index() + 1), 0);
+        self.settled[core.index()] = number;
     }
 
     /// Counts the next one as delivered, and returns it if it was pending.
     pub(super) fn advance(&mut self) -> Option<PendingPublication> {
         self.delivered += 1;
-        self.pending.pop_front().flatten()
+        self.pending.pop_front().flatten().map(|(_, publication)| publication)
     }
 
-    /// Whether the next one has arrived.
+    /// Whether the next one has arrived, and may be delivered.
     #[inline]
     pub(crate) fn has_due(&self) -> bool {
-        self.pending.front().is_some_and(Option::is_some)
+        let Some(Some(((core, gate), _))) = self.pending.front() else { return false };
+        *gate <= self.settled.get(core.index()).copied().unwrap_or(0)
     }
 
     /// Whether any has arrived that is not delivered yet.

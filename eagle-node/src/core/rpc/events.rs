@@ -20,9 +20,12 @@ pub(crate) const EVENTS_BYTES_MAX: usize = 64 << 20;
 /// The kind of an event. Most concern a key, which is stored next to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
-    /// A keyspace event for subscribers, with its number on the receiving core.
+    /// A keyspace event for subscribers, with its number on the receiving core, and that of its
+    /// [gate](crate::engine::publication_gates) or 0.
     /// For fields of a hash, the key is in the format that `ChangedFields` parses.
-    Keyspace(u64, KeyEvent),
+    Keyspace(u64, KeyEvent, u64),
+    /// The sender's gates up to this one are settled. If it is lost, nobody may get what it holds.
+    GateSettled { number: u64, is_lost: bool },
     /// Lines for `MONITOR` clients, in place of a key.
     MonitorLines,
     /// A client's cached copy of the key is stale. The last field is the client that changed the
@@ -83,7 +86,10 @@ impl PeerEvents {
     pub(crate) fn add(&mut self, event: PeerEvent, db: DbId, key: &[u8]) {
         let is_bounded = !matches!(
             event,
-            PeerEvent::Keyspace(..) | PeerEvent::NameUse { .. } | PeerEvent::RedirectBroken(_)
+            PeerEvent::Keyspace(..)
+                | PeerEvent::GateSettled { .. }
+                | PeerEvent::NameUse { .. }
+                | PeerEvent::RedirectBroken(_)
         );
         if is_bounded && !self.has_space_for(key) {
             self.has_lost_invalidations |= event != PeerEvent::MonitorLines;

@@ -199,6 +199,7 @@ impl Core {
 
     /// Closes the connections with gated replies, whose positions will never be reached.
     pub(crate) fn drop_undurable_replies(&mut self) {
+        self.engine.lose_publication_gates();
         let (watermarks, replicas) = (self.engine.gate.watermarks(), &self.engine.gate.replicas);
         // After a demotion nothing gates the further reads of a running script.
         let has_lost_keys = self.is_demoted()

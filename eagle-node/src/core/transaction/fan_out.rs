@@ -328,16 +328,18 @@ impl Core {
         let is_long = is_message && args[2].len() >= pieces::SHARED_LEN_MIN;
         let published = is_long.then(|| self.shared.client_memory.share(&args[2]));
         let numbers = is_message.then(|| self.shared.publication_numbers(self.cores).take(cores));
+        let gate = is_message.then(|| self.message_gate(session, cores)).flatten().unwrap_or(0);
         let mut numbered = std::mem::take(&mut self.ongoing.channels.spare_args);
         for (part, core) in cores.iter().enumerate() {
             let mut context = *context;
-            if let Some(number) = numbers.as_ref().map(|numbers| numbers[part].to_le_bytes()) {
+            if let Some(numbers) = &numbers {
+                let number = [numbers[part], gate].map(u64::to_le_bytes);
                 numbered.clear();
                 numbered.extend([
                     &args[0],
                     &args[1],
                     if is_long { &[] } else { &args[2] },
-                    &number,
+                    number.as_flattened(),
                 ]);
                 context.args = numbered.as_args();
             }

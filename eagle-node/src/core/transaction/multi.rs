@@ -197,7 +197,7 @@ impl MultiState {
     }
 
     /// Whether a client's `EXEC` runs it.
-    pub(super) fn is_exec(&self) -> bool {
+    pub(crate) fn is_exec(&self) -> bool {
         self.contents.kind == TransactionKind::Exec
     }
 

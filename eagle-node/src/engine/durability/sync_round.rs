@@ -32,7 +32,7 @@ pub(crate) struct SyncRounds {
     /// Whether they were asked to sync.
     has_asked: bool,
     /// The last round that the reply to a direct transaction waits for.
-    wanted: u64,
+    pub(crate) wanted: u64,
     /// An epoch has begun since the last round did.
     pub(crate) is_due: bool,
     /// The cores that wait for this shard's log, and their positions.

@@ -1,0 +1,214 @@
+//! Holds keyspace events and the messages of transactions back until the reply to their write may
+//! be sent. A subscriber then never hears of a write that a crash or a failover drops.
+//!
+//! ```text
+//!  a write publishes ─▶ its gate ─▶ the transaction ends ─▶ its position is durable ─▶ settled
+//! ```
+//!
+//! A publication travels to its receiving cores at once, with the number of its gate. They deliver
+//! it, and those after it, once this core has told them that the gate is settled. Gates are settled
+//! in the order of their numbers.
+
+use std::collections::VecDeque;
+
+use eagle_pmem::LogPosition;
+use smallvec::SmallVec;
+
+use super::{
+    ShardEngine,
+    durability::commit_gate::{DurabilityLevel, DurablePosition},
+};
+use crate::origin::{ClientId, ConnId, CoreId};
+
+/// What must end before the position of a gate is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GateOwner {
+    /// The turn, for a command by itself.
+    Turn,
+    /// This shard's part of a client's transaction.
+    Part(ClientId),
+    /// The transaction of a client of this core, whose messages the gate holds.
+    Transaction(ConnId),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum GateState {
+    /// Further publications may join it.
+    Open,
+    Ended,
+    Waiting(Option<DurablePosition>),
+    /// Its write will never be acknowledged.
+    Lost,
+}
+
+/// The publications of one owner.
+#[derive(Debug)]
+pub(crate) struct PublicationGate {
+    /// They start at 1.
+    pub(crate) number: u64,
+    owner: GateOwner,
+    state: GateState,
+    level: DurabilityLevel,
+    pub(crate) receivers: SmallVec<CoreId, 8>,
+    /// Encoded messages for the other nodes of a cluster.
+    pub(crate) broadcast: Vec<u8>,
+}
+
+impl PublicationGate {
+    pub(crate) fn add_receivers(&mut self, cores: &[CoreId]) {
+        for core in cores {
+            if !self.receivers.contains(core) {
+                self.receivers.push(*core);
+            }
+        }
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        matches!(self.state, GateState::Lost)
+    }
+}
+
+/// The gates of a core that are not settled.
+#[derive(Debug, Default)]
+pub(crate) struct PublicationGates {
+    queue: VecDeque<PublicationGate>,
+    last_number: u64,
+    /// The numbers of those whose owners have not ended.
+    open: SmallVec<(GateOwner, u64), 4>,
+    /// The last gate with messages for other nodes.
+    last_broadcast: u64,
+}
+
+impl PublicationGates {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// The open gate of an owner, which is created if there is none.
+    pub(crate) fn open(
+        &mut self,
+        owner: GateOwner,
+        level: DurabilityLevel,
+    ) -> &mut PublicationGate {
+        let known = self.open.iter().find(|it| it.0 == owner).map(|it| it.1);
+        let number = known.unwrap_or_else(|| {
+            let number = self.push(owner, GateState::Open, level);
+            self.open.push((owner, number));
+            number
+        });
+        let gate = self.get(number);
+        gate.level = gate.level.max(level);
+        gate
+    }
+
+    fn push(&mut self, owner: GateOwner, state: GateState, level: DurabilityLevel) -> u64 {
+        self.last_number += 1;
+        let (number, receivers, broadcast) = (self.last_number, SmallVec::new(), Vec::new());
+        self.queue.push_back(PublicationGate { number, owner, state, level, receivers, broadcast });
+        number
+    }
+
+    fn get(&mut self, number: u64) -> &mut PublicationGate {
+        let first = self.queue[0].number;
+        &mut self.queue[(number - first) as usize]
+    }
+
+    /// The buffer for a message to other nodes, if it must wait: for its own gate, or for an
+    /// earlier message.
+    pub(crate) fn broadcast_buffer(&mut self, own: Option<u64>) -> Option<&mut Vec<u8>> {
+        let waits = self.queue.front().is_some_and(|gate| gate.number <= self.last_broadcast);
+        let follower = |gates: &mut Self| {
+            gates.push(GateOwner::Turn, GateState::Waiting(None), DurabilityLevel::Written)
+        };
+        let number = own.or_else(|| waits.then(|| follower(self)))?;
+        self.last_broadcast = self.last_broadcast.max(number);
+        Some(&mut self.get(number).broadcast)
+    }
+
+    /// Makes the gate of an owner wait for a sync, if it has one.
+    pub(crate) fn require_sync(&mut self, owner: GateOwner) {
+        if self.open.iter().any(|it| it.0 == owner) {
+            self.open(owner, DurabilityLevel::Synced);
+        }
+    }
+
+    /// Records that an owner has ended.
+    #[inline]
+    pub(crate) fn end(&mut self, owner: GateOwner) {
+        if let Some(at) = self.open.iter().position(|it| it.0 == owner) {
+            let (_, number) = self.open.swap_remove(at);
+            let gate = self.get(number);
+            if !gate.is_lost() {
+                gate.state = GateState::Ended;
+            }
+        }
+    }
+
+    /// The owners that have not ended.
+    pub(crate) fn open_owners(&self) -> SmallVec<GateOwner, 4> {
+        self.open.iter().map(|it| it.0).collect()
+    }
+}
+
+impl ShardEngine {
+    /// Whether a write can be visible before its reply may be sent.
+    pub(crate) fn gates_publications(&self) -> bool {
+        self.is_durable || self.gate.may_hold_replies()
+    }
+
+    /// Gives each gate whose owner has ended the position that a read of all keys would wait for.
+    /// `accepts_writes`: the replicas will acknowledge further batches.
+    pub(crate) fn seal_publication_gates(&mut self, accepts_writes: bool) {
+        let is_sealed = |gate: &PublicationGate| matches!(gate.state, GateState::Ended);
+        for gate in self.publication_gates.queue.iter_mut().filter(|gate| is_sealed(gate)) {
+            let (level, replicas) = (gate.level, &mut self.gate.replicas);
+            let replica_batch = match gate.owner {
+                // Its writes may all be on other shards.
+                GateOwner::Transaction(_) if accepts_writes => replicas.require_batch(level),
+                _ => replicas.batch_for_read(std::iter::empty(), true, level),
+            };
+            let dirty = self.gate.any_dirty_position(level, self.shard.log_position());
+            let dirty = dirty.filter(|_| self.gate.commits_need_file_io());
+            let position = DurablePosition::new(dirty.unwrap_or(LogPosition::from_raw(0)), level);
+            // A transaction on held cores waits for their syncs by a round of this one.
+            let sync_round = if level == DurabilityLevel::Synced { self.rounds.wanted } else { 0 };
+            let position = DurablePosition { replica_batch, sync_round, ..position };
+            gate.state = GateState::Waiting(Some(position));
+            if !self.gate.watermarks().covers(position) {
+                self.gate.replicas.request(position);
+                self.storage.request_durability(position, self.gate.watermarks());
+                // The next turn starts what is missing.
+                self.background_due = true;
+            }
+        }
+    }
+
+    /// Takes the next gate that is settled.
+    pub(crate) fn take_settled_gate(&mut self) -> Option<PublicationGate> {
+        let gates = &mut self.publication_gates;
+        let first = gates.queue.front_mut()?;
+        if let GateState::Waiting(Some(position)) = first.state
+            && !self.gate.watermarks().covers(position)
+        {
+            first.state = self.gate.has_failed().then_some(GateState::Lost)?;
+        }
+        let is_open = gates.open.iter().any(|(_, number)| *number == first.number);
+        let is_settled = !is_open && !matches!(first.state, GateState::Ended);
+        gates.queue.pop_front_if(|_| is_settled)
+    }
+
+    /// Gives up the gates whose writes are not durable, when their replies are dropped.
+    pub(crate) fn lose_publication_gates(&mut self) {
+        let watermarks = self.gate.watermarks();
+        for gate in &mut self.publication_gates.queue {
+            let GateState::Waiting(position) = gate.state else {
+                gate.state = GateState::Lost;
+                continue;
+            };
+            if position.is_some_and(|position| !watermarks.covers(position)) {
+                gate.state = GateState::Lost;
+            }
+        }
+    }
+}
