@@ -205,7 +205,9 @@ impl ServerNode {
             tracing::warn!("User requested shutdown...");
             self.handles.shared.is_stopping.store(true, Ordering::Release);
             self.choose_step(shutdown);
-        } else if !(shutdown.is_saving() || shutdown.is_saved)
+        } else if let ShutdownStep::BeforeSnapshot(_) = shutdown.step {
+            self.pause_for_snapshot(shutdown);
+        } else if options.save != Some(false) && !(shutdown.is_saving() || shutdown.is_saved)
             || options.save == Some(true) && !shutdown.is_snapshot_complete
         {
             // An earlier snapshot has failed, or may lack the writes of this client.
@@ -336,9 +338,13 @@ impl ServerNode {
         if self.is_snapshot_prevented(need, shutdown) {
             return self.on_snapshot_failed(need, shutdown);
         }
-        let shared = &self.handles.shared;
-        shared.snapshots.want_final();
+        self.handles.shared.snapshots.want_final();
         self.cancel_snapshot();
+        self.pause_for_snapshot(shutdown);
+    }
+
+    fn pause_for_snapshot(&self, shutdown: &Shutdown) {
+        let shared = &self.handles.shared;
         // Without pools, writes after the snapshot would be lost. Whoever says `SAVE` may use it
         // without them too.
         if shared.config().1.pool == PoolMode::None
