@@ -115,12 +115,11 @@ pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, Defini
             if shared.integrity.has_storage_failed.load(Ordering::Acquire) {
                 return Err(io::Error::other("a pool has failed"));
             }
-            // That cannot fail the command any more. So a void marker tries the disk first, for
+            // That cannot fail the command any more. So a void marker takes
             // the space of the real one and of the new file.
             let marker = path.with_file_name(FLUSH_MARKER);
             let bytes = (MARKER_LINE_BYTES_MAX + after.dump().len()).next_multiple_of(BLOCK_BYTES);
-            file_ops::replace(&marker, &vec![b'\n'; 2 * bytes])?;
-            return file_ops::unlink(&marker);
+            return file_ops::replace(&marker, &vec![b'\n'; 2 * bytes]);
         }
         // The marker of an earlier flush must not apply to these definitions.
         file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;
@@ -343,7 +342,16 @@ pub(crate) fn mark_flush(shared: &SharedState, enclosing: Option<TransactionId>)
         bytes.extend(shared.index_definitions.load().dump());
     }
     // The error is logged.
-    drop(store(shared, &|path| file_ops::replace(&path.with_file_name(FLUSH_MARKER), &bytes)));
+    drop(store(shared, &|path| {
+        let marker = path.with_file_name(FLUSH_MARKER);
+        // A void marker may hold the space for this one.
+        file_ops::replace(&marker, &bytes).or_else(|error| match error.kind() {
+            StorageFull | QuotaExceeded => {
+                file_ops::unlink(&marker).and_then(|()| file_ops::replace(&marker, &bytes))
+            }
+            _ => Err(error),
+        })
+    }));
 }
 
 /// Whether a crash has interrupted a flush of this run. The marker of another run is void.

@@ -120,6 +120,24 @@ fn a_series_is_renamed_with_all_its_rules_or_not_at_all() {
 }
 
 #[test]
+fn removals_of_samples_with_rules_do_not_restart_a_full_server() {
+    // Each rewrites buckets on other shards. They go on until one is refused.
+    let server = ServerProcess::eagledb(&["--shards", "4"]);
+    let limit = Rlimit { current: Some(12 << 20), maximum: Some(12 << 20) };
+    prlimit(Pid::from_raw(server.pid() as i32), Resource::Fsize, limit).expect("it is ours");
+    let mut client = connect(&server);
+    let rules = (0..32).flat_map(|nth| {
+        [format!("TS.CREATE {nth}"), format!("TS.CREATERULE s {nth} AGGREGATION sum 2")]
+    });
+    let samples = (1..4000).map(|nth| format!("TS.ADD s {nth} {nth}.1"));
+    run_lines(&mut client, ["TS.CREATE s".into()].into_iter().chain(rules).chain(samples));
+    run_lines(&mut client, (0..1000).map(|nth| format!("SET k{nth} {:050000}", 0)));
+    assert!(client.text(&format!("SET last {:050000}", 0)).contains("OOM"));
+    run_lines(&mut client, (1..2000).map(|nth| format!("TS.DEL s {0} {0}", 2 * nth)));
+    assert_eq!(client.text("DEL k0"), "1");
+}
+
+#[test]
 fn a_new_series_is_refused_if_the_labels_of_its_rules_do_not_fit() {
     // Each of its 32 destinations gets a copy of them.
     let policy = Vec::from_iter((1..=32).map(|nth| format!("sum:{nth}s:0s"))).join(";");

@@ -26,7 +26,7 @@ use eagle_shard::{
     },
     keyspace::relations::links::{KeyPlacement, LINKS_CHANGED, LinkReach},
     memory::write_size::WriteSize,
-    spec::{CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
+    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
 };
 
 use super::{
@@ -230,6 +230,14 @@ pub(super) fn has_all_keys(session: &Session) -> bool {
     }
 }
 
+/// Whether a command must secure the space for its updates first. A long name, many labels or many
+/// samples may cause updates of any size, and a removal is admitted even without a margin.
+fn needs_dry_run(spec: &CommandSpec, args: Args<'_>) -> bool {
+    let is_removal = !spec.flags.contains(CommandFlags::DENYOOM);
+    matches!(spec.route, CommandRoute::Keys(MultiKeyPlan::Move) | CommandRoute::Split(_))
+        || spec.writes() && (is_removal || args.bytes_len() > UNPREPARED_BYTES_MAX)
+}
+
 /// Runs a command, which has also locked the `wanted` keys.
 pub(super) async fn run(
     steps: &mut CommandSteps<'_, '_>,
@@ -244,11 +252,8 @@ pub(super) async fn run(
     } else {
         vec![(keys[0].0, args)]
     };
-    let renames = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move);
-    let moves = renames && keys[0].0 != keys[1].0;
-    // A long name, many labels or many samples may cause updates of any size.
-    let is_long = meta.spec.writes() && args.bytes_len() > UNPREPARED_BYTES_MAX;
-    let is_dry_run = renames || is_long || matches!(meta.spec.route, CommandRoute::Split(_));
+    let moves = meta.spec.route == CommandRoute::Keys(MultiKeyPlan::Move) && keys[0].0 != keys[1].0;
+    let is_dry_run = needs_dry_run(meta.spec, args);
     let mut summaries = KeySummaries::new();
     let mut responses = loop {
         summarize(steps, wanted, &mut summaries).await;
