@@ -423,7 +423,9 @@ impl SnapshotWriter {
         let inherited =
             || RdbTarget::of_snapshot(File::open(loadable_files(config).first()?).ok()?);
         // Later snapshots inherit it from this one, so one failed read must not lose it.
-        let target = config.rdb_target().or_else(inherited).or_else(inherited);
+        // A file for Redis 8.8 needs no target. With it, older servers could not load its streams.
+        let inherited = || inherited().or_else(inherited).filter(|it| !it.has_newest_streams());
+        let target = config.rdb_target().or_else(inherited);
         let written = File::create(&temp).and_then(|file| {
             let of_alias = || file_ops::retry(|| fs::metadata(&alias)).ok();
             if let Some(replaced) = file_ops::metadata(&final_path)?.or_else(of_alias) {

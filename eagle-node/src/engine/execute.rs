@@ -209,7 +209,7 @@ impl ShardEngine {
             may_offload: scope.may_offload(),
             allows_oversized: writes && self.shared.features.version().allows_oversized_values(),
             has_redis_replica: self.replication.is_on()
-                && matches!(spec.group, CommandGroup::Generic)
+                && matches!(spec.group, CommandGroup::Generic | CommandGroup::Hash)
                 && self.shared.replicas.has_had_redis(),
         }
     }

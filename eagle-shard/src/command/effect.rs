@@ -361,6 +361,9 @@ impl Shard {
             return self.propagate_key(executed.db, key, out);
         };
         let (mut deleted, mut set) = (Vec::new(), Vec::new());
+        // A Redis that lags ignores `HPERSIST` for a field that has expired by its own clock.
+        let persists = self.has_event(KeyEvent::HPERSIST);
+        let sets_values = sets_values || persists && self.exec_options.has_redis_replica;
         for field in &fields {
             match hash.get(field) {
                 Some(value) if sets_values => set.extend([*field, value]),
@@ -375,7 +378,7 @@ impl Shard {
             // `HSET` clears the TTL of a field.
             out.add(&[&[b"HSET", key], &set[..]].concat());
         }
-        if !sets_values && self.has_event(KeyEvent::HPERSIST) {
+        if !sets_values && persists {
             let count = fields.len().to_string();
             let head = [b"HPERSIST", key, b"FIELDS", count.as_bytes()];
             out.add_for_newer_servers(&[&head[..], &fields[..]].concat());

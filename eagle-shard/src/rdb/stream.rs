@@ -521,7 +521,10 @@ pub(super) fn write_producers(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     out.put(PRODUCERS_MARKER);
     let ProducerStats { duration_s, ids_max, added, duplicates } = stream.metadata().producers;
     [duration_s, ids_max, added, duplicates].iter().for_each(|number| put_number(out, *number));
-    put_number(out, stream.idempotency_id_count() as u64);
+    // Earlier releases could store an ID that the list lacks.
+    let mut count = 0;
+    stream.for_each_idempotent(|_, _| count += 1);
+    put_number(out, count);
     stream.for_each_idempotent(|idempotency_key, id| {
         put_string(out, idempotency_key.producer);
         put_string(out, idempotency_key.id);

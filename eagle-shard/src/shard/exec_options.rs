@@ -18,7 +18,7 @@ pub struct ExecOptions {
     pub may_offload: bool,
     /// Whether a write may create a value that is too large for EagleDB 0.1.0.
     pub allows_oversized: bool,
-    /// Whether a `COPY` that would fail in Redis is propagated as the new value.
+    /// Whether a `COPY` or an `HPERSIST` that could fail in Redis is propagated as the new value.
     pub has_redis_replica: bool,
     /// Whether a script has called the command.
     pub is_in_script: bool,

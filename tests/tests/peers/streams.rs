@@ -2,7 +2,11 @@
 
 use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::text, oracles, process::ServerProcess, raw_client::RawClient, wait::wait_until,
+    cluster::text,
+    oracles,
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
+    wait::wait_until,
 };
 
 fn call(server: &ServerProcess, line: &str) -> RespValue {
@@ -62,4 +66,22 @@ fn each_copy_of_a_stream_is_complete_in_redis_8_8() {
     let snapshots = source.dir().join("snapshots");
     let options = ["--save", "", "--dir", snapshots.to_str().expect("text")];
     assert_eq!(describe(&ServerProcess::start(&oracles::redis8(), &options)), expected, "SAVE");
+}
+
+#[test]
+#[ignore = "needs Redis"]
+fn a_snapshot_in_the_folder_of_redis_8_8_still_loads_into_redis_7() {
+    // Only a named target gets the newest encoding.
+    let mut redis = ServerProcess::redis8();
+    call(&redis, "XGROUP CREATE jobs workers 0 MKSTREAM");
+    call(&redis, "XGROUP CREATECONSUMER jobs workers idle");
+    assert_eq!(text(&call(&redis, "SAVE")), "OK");
+    redis.signal("KILL");
+    redis.wait(eagle_tests::wait::TIMEOUT).expect("it ends");
+    let server = ServerProcess::start_in(&eagledb_path(), &redis.dir_handle(), &["--shards", "2"]);
+    assert_eq!(text(&call(&server, "SAVE")), "OK");
+    let snapshots = server.dir().join("snapshots");
+    let options = ["--save", "", "--dir", snapshots.to_str().expect("text")];
+    let old = ServerProcess::start(&oracles::redis7(), &options);
+    assert_eq!(call(&old, "EXISTS jobs"), RespValue::Integer(1));
 }

@@ -184,10 +184,13 @@ impl CompatibilityCheck {
             return Some(false);
         }
         self.poll_probe();
-        let named = self.shared.config().1.rdb_target().map(RdbTarget::listpack_form);
-        // The same release has changed the form of listpacks.
-        matches!(self.probe, ProbeState::Done(_))
-            .then(|| self.listpack_form().or(named) == Some(ListpackForm::New))
+        let named = self.shared.config().1.rdb_target();
+        match &self.probe {
+            ProbeState::NotStarted | ProbeState::Running(_) => None,
+            // The same release has changed the form of listpacks.
+            ProbeState::Done(Ok(it)) => Some(it.listpack_form == Some(ListpackForm::New)),
+            ProbeState::Done(Err(_)) => Some(named.is_some_and(RdbTarget::has_newest_streams)),
+        }
     }
 
     /// The form that the replica reads, if it has been probed.

@@ -37,7 +37,10 @@ pub use write::{RdbHeader, RdbSink, RdbWriter, put_number, put_string};
 
 use crc_fast::CrcAlgorithm;
 
-use super::{FIELD_EXPIRY_VERSION, RdbFormat, VALKEY_VERSION, VERSION, native};
+use super::{
+    FIELD_EXPIRY_VERSION, NEWEST_STREAM_VERSION, RdbFormat, RdbTarget, VALKEY_VERSION, VERSION,
+    native,
+};
 use crate::spec::DataType;
 
 /// Length of the magic string and version.
@@ -48,13 +51,15 @@ pub const COMPRESSED_MAGIC: &[u8] = b"VCS";
 impl RdbFormat {
     /// The magic string and the oldest version that has these types. A server that does not know
     /// them rejects the whole file with a clear error.
-    fn magic(self, types: &[&DataType]) -> String {
+    fn magic(self, types: &[&DataType], target: Option<RdbTarget>) -> String {
         let version = match self {
             Self::Plain => VERSION,
             Self::Redis => FIELD_EXPIRY_VERSION,
             Self::Valkey => return format!("VALKEY{VALKEY_VERSION:03}"),
         };
         let needed = types.iter().copied().filter_map(native::version);
+        let needed = needed
+            .chain(target.filter(|it| it.has_newest_streams()).map(|_| NEWEST_STREAM_VERSION));
         format!("REDIS{:04}", needed.fold(version, u16::max))
     }
 }
@@ -99,7 +104,7 @@ pub const AUX_SEARCH: &[u8] = b"eagle-search";
 /// The auxiliary field with the state of the idempotent producers (`XADD ... IDMP`) of the next
 /// key, a stream.
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
-/// The auxiliary field with the [`RdbTarget`](super::RdbTarget) of the file.
+/// The auxiliary field with the [`RdbTarget`] of the file.
 pub const AUX_TARGET: &[u8] = b"eagle-target";
 /// The auxiliary field that takes the place of a damaged key, and describes it.
 pub const AUX_DAMAGED: &[u8] = b"eagle-damaged";

@@ -188,7 +188,7 @@ impl<W: Write> RdbWriter<W> {
     pub fn begin(out: W, header: &RdbHeader<'_>) -> Self {
         let mut file = Self::new(out, header.format, header.compresses);
         file.has_checksum = header.has_checksum;
-        file.put(header.format.magic(header.types).as_bytes());
+        file.put(header.format.magic(header.types, header.target).as_bytes());
         file.put_aux(b"redis-ver", header.redis_version.as_bytes());
         file.put_aux(b"redis-bits", b"64");
         file.put_aux(b"ctime", (header.created_at.0 / 1000).to_string().as_bytes());

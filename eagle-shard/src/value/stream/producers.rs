@@ -156,6 +156,10 @@ impl StreamView<'_> {
                 self.changes.insert(item::producer_key(&other), None);
             }
         }
+        // An entry has one ID of each producer.
+        if let Some(displaced) = self.get(&item::sent_by_id_key(&producer, id)) {
+            self.changes.insert(item::sent_key(&producer, displaced), None);
+        }
         self.changes.insert(item::producer_key(&producer), Some(idempotency_key.producer.to_vec()));
         self.changes.insert(
             item::sent_key(&producer, &name),
