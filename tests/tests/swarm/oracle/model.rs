@@ -36,6 +36,7 @@ impl ModelStep {
 pub(crate) struct ModelServer {
     node: NodeProcess,
     clock: TestClock,
+    wall_ms: u64,
     connection: NodeConnection,
     subscriber: Option<ChannelSubscriber>,
     /// Whether the server has the state after the path that its caller has.
@@ -62,7 +63,7 @@ impl ModelServer {
         connection.call("DEBUG SET-ACTIVE-EXPIRE 0");
         let subscriber =
             recipe.has("subscribers").then(|| ChannelSubscriber::connect(node.port)).flatten();
-        Ok(Self { node, clock, connection, subscriber, has_state: false })
+        Ok(Self { node, clock, wall_ms: 0, connection, subscriber, has_state: false })
     }
 
     /// The names of its commands.
@@ -101,7 +102,11 @@ impl ModelServer {
 
     /// Runs steps that have the same time.
     fn execute(&mut self, steps: &[ModelStep]) -> Vec<RespValue> {
-        self.clock.set(steps[0].wall_ms);
+        if std::mem::replace(&mut self.wall_ms, steps[0].wall_ms) != self.wall_ms {
+            self.clock.set(self.wall_ms);
+            // Redis reads the clock when it wakes up, and may be awake already.
+            self.connection.call("PING");
+        }
         let bytes = Vec::from_iter(steps.iter().map(|step| &*step.bytes)).concat();
         let replies = self.connection.exchange(&bytes, steps.iter().map(|it| it.requests).sum());
         let last = &steps[steps.len() - 1].operation;

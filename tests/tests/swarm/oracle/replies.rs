@@ -76,8 +76,10 @@ const RANDOM: &str = "srandmember hrandfield zrandmember vrandmember";
 const OPAQUE: &str = "hscan sscan zscan dump object|encoding object|freq object|idletime \
     object|refcount json.debug|memory bf.debug cf.debug bf.scandump cf.scandump vlinks vinfo vsim \
     ft.info ft.profile publish";
-/// Fields of the `INFO` commands that depend on the layout, or that Redis does not replicate.
+/// Fields of the `INFO` commands that depend on the layout, or that Redis does not replicate. Each
+/// node drops expired idempotent IDs in its own time.
 const OPAQUE_FIELDS: &str = "radix-tree-keys|radix-tree-nodes|seen-time|active-time|idle|inactive|\
+    pids-tracked|iids-tracked|\
     iids-added|iids-duplicates|memoryUsage|Memory usage|bytesPerSample|size|Size|\
     directory-size|avg-sparse-size|avg-dense-size|avg-dense-fill|dense-slices|sparse-slices|\
     super-dir-entries";
