@@ -36,7 +36,7 @@ enum GateState {
     /// Further publications may join it.
     Open,
     Ended,
-    Waiting(Option<DurablePosition>),
+    Waiting(DurablePosition),
     /// Its write will never be acknowledged.
     Lost,
 }
@@ -93,20 +93,23 @@ impl PublicationGates {
     ) -> &mut PublicationGate {
         let known = self.open.iter().find(|it| it.0 == owner).map(|it| it.1);
         let number = known.unwrap_or_else(|| {
-            let number = self.push(owner, GateState::Open, level);
+            self.last_number += 1;
+            let (number, state) = (self.last_number, GateState::Open);
+            let (receivers, broadcast) = (SmallVec::new(), Vec::new());
+            self.queue.push_back(PublicationGate {
+                number,
+                owner,
+                state,
+                level,
+                receivers,
+                broadcast,
+            });
             self.open.push((owner, number));
             number
         });
         let gate = self.get(number);
         gate.level = gate.level.max(level);
         gate
-    }
-
-    fn push(&mut self, owner: GateOwner, state: GateState, level: DurabilityLevel) -> u64 {
-        self.last_number += 1;
-        let (number, receivers, broadcast) = (self.last_number, SmallVec::new(), Vec::new());
-        self.queue.push_back(PublicationGate { number, owner, state, level, receivers, broadcast });
-        number
     }
 
     fn get(&mut self, number: u64) -> &mut PublicationGate {
@@ -118,12 +121,8 @@ impl PublicationGates {
     /// earlier message.
     pub(crate) fn broadcast_buffer(&mut self, own: Option<u64>) -> Option<&mut Vec<u8>> {
         let waits = self.queue.front().is_some_and(|gate| gate.number <= self.last_broadcast);
-        let follower = |gates: &mut Self| {
-            gates.push(GateOwner::Turn, GateState::Waiting(None), DurabilityLevel::Written)
-        };
-        let number = own.or_else(|| waits.then(|| follower(self)))?;
-        self.last_broadcast = self.last_broadcast.max(number);
-        Some(&mut self.get(number).broadcast)
+        self.last_broadcast = self.last_broadcast.max(own.or(waits.then_some(0))?);
+        Some(&mut self.get(self.last_broadcast).broadcast)
     }
 
     /// Makes the gate of an owner wait for a sync, if it has one.
@@ -154,7 +153,8 @@ impl PublicationGates {
 impl ShardEngine {
     /// Whether a write can be visible before its reply may be sent.
     pub(crate) fn gates_publications(&self) -> bool {
-        self.is_durable || self.gate.may_hold_replies()
+        // A failed shard refuses writes.
+        (self.is_durable || self.gate.may_hold_replies()) && !self.gate.has_failed()
     }
 
     /// Gives each gate whose owner has ended the position that a read of all keys would wait for.
@@ -174,7 +174,7 @@ impl ShardEngine {
             // A transaction on held cores waits for their syncs by a round of this one.
             let sync_round = if level == DurabilityLevel::Synced { self.rounds.wanted } else { 0 };
             let position = DurablePosition { replica_batch, sync_round, ..position };
-            gate.state = GateState::Waiting(Some(position));
+            gate.state = GateState::Waiting(position);
             if !self.gate.watermarks().covers(position) {
                 self.gate.replicas.request(position);
                 self.storage.request_durability(position, self.gate.watermarks());
@@ -188,7 +188,7 @@ impl ShardEngine {
     pub(crate) fn take_settled_gate(&mut self) -> Option<PublicationGate> {
         let gates = &mut self.publication_gates;
         let first = gates.queue.front_mut()?;
-        if let GateState::Waiting(Some(position)) = first.state
+        if let GateState::Waiting(position) = first.state
             && !self.gate.watermarks().covers(position)
         {
             first.state = self.gate.has_failed().then_some(GateState::Lost)?;
@@ -202,11 +202,7 @@ impl ShardEngine {
     pub(crate) fn lose_publication_gates(&mut self) {
         let watermarks = self.gate.watermarks();
         for gate in &mut self.publication_gates.queue {
-            let GateState::Waiting(position) = gate.state else {
-                gate.state = GateState::Lost;
-                continue;
-            };
-            if position.is_some_and(|position| !watermarks.covers(position)) {
+            if !matches!(gate.state, GateState::Waiting(position) if watermarks.covers(position)) {
                 gate.state = GateState::Lost;
             }
         }

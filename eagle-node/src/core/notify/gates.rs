@@ -8,6 +8,7 @@ use crate::{
     core::{
         Core,
         connection::Session,
+        moves::pins,
         notify::tables::{GateId, PendingPublication},
         rpc::{events::PeerEvent, report::SubscriptionKind},
     },
@@ -34,6 +35,7 @@ impl Core {
         args: Args<'_>,
         gate: u64,
     ) -> u64 {
+        pins::pin_listeners(self);
         let number = self.shared.publication_numbers(self.cores).take(&[self.id])[0];
         let message = PendingPublication::Message(kind, args.into(), None, None);
         self.ongoing.keyspace_events.add_pending(number, (self.id, gate), message);
@@ -45,6 +47,8 @@ impl Core {
         for owner in self.engine.publication_gates.open_owners() {
             // Only a transaction with locks lasts beyond a turn. Its unlock ends the owner.
             let lasts = match owner {
+                // As in Redis, what a busy script has published is sent. It may never end.
+                _ if self.has_busy_scripts() => false,
                 GateOwner::Turn => false,
                 GateOwner::Part(_) => !self.engine.has_finished_transactions(),
                 GateOwner::Transaction(conn) => {
@@ -64,9 +68,8 @@ impl Core {
                 let event = PeerEvent::GateSettled { number: gate.number, is_lost };
                 self.events_for(core).add(event, DbId(0), &[]);
             }
-            if !is_lost {
-                self.ongoing.cluster_broadcast.extend(gate.broadcast);
-            }
+            // Other nodes could not tell that a message is missing, so they get it in any case.
+            self.ongoing.cluster_broadcast.extend(gate.broadcast);
         }
     }
 

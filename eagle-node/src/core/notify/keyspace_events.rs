@@ -31,7 +31,7 @@ use crate::{
         moves::pins,
         notify::tables::{KeyspaceEvents, PendingPublication},
         rpc::{
-            events::{PeerEvent, PeerEvents},
+            events::{EVENTS_BYTES_MAX, PeerEvent, PeerEvents},
             link::ReportRequest,
             report::{ReportPayload, SubscriptionKind},
         },
@@ -203,19 +203,22 @@ impl Core {
         // A shared message has taken credit, as if it were in the request.
         let request_bytes = request.request_bytes + message.len() - args[2].len();
         let (from, mut request) = (request.from, Some(ReportRequest { request_bytes, ..request }));
-        if let Some(request) = request.take_if(|_| gate > 0) {
-            // Its transaction cannot end without the count.
-            let count = self.count_receivers(kind, &args[1]);
-            self.send_report(request, ReportPayload::Counts(vec![count]));
-        }
         let events = &mut self.ongoing.keyspace_events;
         if gate == 0 && number == events.delivered {
             events.advance();
-            self.publish_message(kind, (args, shared), request);
-        } else {
-            let message = PendingPublication::Message(kind, args.into(), shared, request);
-            events.add_pending(number, (from, gate), message);
+            return self.publish_message(kind, (args, shared), request);
         }
+        // A transaction cannot end without the count. Other requests return their credit, which
+        // reads need too, until that would let the waiting messages grow without bounds.
+        events.waiting_bytes += request_bytes + size_of::<PendingPublication>();
+        let is_answered = gate > 0 || events.waiting_bytes <= EVENTS_BYTES_MAX;
+        if let Some(request) = request.take_if(|_| is_answered) {
+            pins::pin_listeners(self);
+            let count = self.count_receivers(kind, &args[1]);
+            self.send_report(request, ReportPayload::Counts(vec![count]));
+        }
+        let message = PendingPublication::Message(kind, args.into(), shared, request);
+        self.ongoing.keyspace_events.add_pending(number, (from, gate), message);
     }
 
     fn publish_message(
@@ -327,6 +330,7 @@ impl Core {
         }
         if pending.is_empty() {
             pending.shrink_to(RETAINED_PENDING_MAX);
+            self.ongoing.keyspace_events.waiting_bytes = 0;
         }
     }
 

@@ -293,6 +293,8 @@ pub(crate) struct KeyspaceEvents {
     pub(super) delivered: u64,
     /// That one and the later ones, as far as they have arrived.
     pub(super) pending: VecDeque<Option<(GateId, PendingPublication)>>,
+    /// The bytes of the messages that have had to wait, since none was pending.
+    pub(super) waiting_bytes: usize,
     /// The last gate that each core has settled.
     settled: Vec<u64>,
     /// The clients whose next command waits until so many are delivered, in ascending order.
