@@ -119,7 +119,9 @@ pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, Defini
             // the space of the real one and of the new file.
             let marker = path.with_file_name(FLUSH_MARKER);
             let bytes = (MARKER_LINE_BYTES_MAX + after.dump().len()).next_multiple_of(BLOCK_BYTES);
-            return file_ops::replace(&marker, &vec![b'\n'; 2 * bytes]);
+            let void = vec![b'\n'; 2 * bytes];
+            let is_taken = file_ops::read(&marker)?.is_some_and(|it| it.starts_with(&void));
+            return if is_taken { Ok(()) } else { file_ops::replace(&marker, &void) };
         }
         // The marker of an earlier flush must not apply to these definitions.
         file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;

@@ -44,11 +44,14 @@ impl Core {
 
     /// Tells the receivers of the gates that are settled. Called after the turn's commit.
     pub(super) fn settle_gates(&mut self) {
+        let is_busy = |it: &Session| it.script.as_ref().is_some_and(|run| run.busy_guard.is_some());
         for owner in self.engine.publication_gates.open_owners() {
             // Only a transaction with locks lasts beyond a turn. Its unlock ends the owner.
             let lasts = match owner {
-                // As in Redis, what a busy script has published is sent. It may never end.
-                _ if self.has_busy_scripts() => false,
+                // As in Redis, the messages of a busy script are sent. It may never end.
+                GateOwner::Transaction(conn) if self.sessions.get(conn).is_some_and(is_busy) => {
+                    false
+                }
                 GateOwner::Turn => false,
                 GateOwner::Part(_) => !self.engine.has_finished_transactions(),
                 GateOwner::Transaction(conn) => {
