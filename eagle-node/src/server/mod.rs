@@ -496,7 +496,8 @@ impl ServerNode {
                 MainEvent::Loaded => {}
                 MainEvent::CoreExited(Err(error)) => {
                     self.handles.shutdown.draining.store(true, Ordering::Release);
-                    self.handles.shutdown.drained_cores.store(usize::MAX, Ordering::Release);
+                    // No core waits for the others, although they still count themselves.
+                    self.handles.shutdown.drained_cores.fetch_add(self.cores, Ordering::AcqRel);
                     self.waker.wake_all();
                     return Err(error);
                 }
