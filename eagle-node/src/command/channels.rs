@@ -100,9 +100,9 @@ fn publish_message(
     }
     let cores = core.subscriber_cores(&call.args[1]);
     let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
-    let gate = if cores.is_empty() { None } else { core.message_gate(call.session, &cores) };
+    let is_locked = call.session.keys_are_locked();
     let is_local = cores.is_empty()
-        || cores == [core.id()] && (gate.is_some() || is_in_order && core.has_delivered_all());
+        || cores == [core.id()] && (is_locked || is_in_order && core.has_delivered_all());
     // `has_credit` is flow control: only so many requests may be in flight to a core.
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
         return Ok(StartOutcome::RetryLater);
@@ -112,22 +112,15 @@ fn publish_message(
         // In a cluster, all nodes receive a `PUBLISH` by a different path. Other messages are sent
         // to replicas, as part of the client's transaction if there is one.
         let args = [call.spec.name.as_bytes(), channel, message];
-        let transaction = call.session.keys_are_locked().then_some(call.session.conn);
+        let transaction = is_locked.then_some(call.session.conn);
         core.engine.propagate_command(transaction, &args);
     }
-    if subscription_kind == SubscriptionKind::Channel {
-        core.broadcast_to_cluster(call.session, channel, message);
-    }
     if is_local {
-        let count = match gate {
-            _ if cores.is_empty() => 0,
-            Some(gate) => core.publish_gated(subscription_kind, call.args, gate),
-            None => core.deliver_message(subscription_kind, channel, message, None),
-        };
+        let count = core.publish_locally(call.session, (subscription_kind, call.args), &cores);
         call.reply.integer(count as i64);
         return Ok(StartOutcome::Replied);
     }
-    Ok(StartOutcome::FanOutTo(cores))
+    Ok(StartOutcome::Publish(subscription_kind, cores))
 }
 
 fn publish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
@@ -176,6 +169,7 @@ fn confirm_subscription(
 
 fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
     users::start_feed(core, call);
+    core.record_receivers(call.session);
     for name in call.args.from(1) {
         core.subscribe(call.session, subscription_kind, name);
         confirm_subscription(call, subscription_kind, Some(name));
@@ -183,6 +177,7 @@ fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: Su
 }
 
 fn unsubscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
+    core.record_receivers(call.session);
     for name in call.args.from(1) {
         core.unsubscribe(call.session, subscription_kind, name);
         confirm_subscription(call, subscription_kind, Some(name));
@@ -307,8 +302,9 @@ fn all_names(reports: Vec<CoreReport>) -> BTreeSet<Vec<u8>> {
     reports.into_iter().flat_map(names).collect()
 }
 
-fn merge_sum(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    reply.integer(sums(reports, 1)[0] as i64);
+/// The merge argument counts the receivers that needed no report.
+fn merge_sum(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+    reply.integer(sums(reports, 1)[0] as i64 + call.merge_arg);
 }
 
 fn merge_names(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {

@@ -25,6 +25,7 @@ use crate::{
     },
     origin::{ConnId, CoreId, PeerAddr, TurnTime},
     server::jobs::run_file_job,
+    shared::cluster::broadcast::BroadcastOrder,
     shared::{
         SharedState,
         cluster::{ClusterView, RaftStatus},
@@ -61,6 +62,7 @@ pub(super) struct TestNode {
     closed: Vec<TestClient>,
     /// Messages that clients published, to be broadcast to other nodes.
     pub(super) broadcast: Vec<u8>,
+    broadcast_order: BroadcastOrder,
     pub(super) shut_down: bool,
     /// Clients' requests for replica acknowledgements.
     acks: Vec<Arc<AckCounter>>,
@@ -94,6 +96,7 @@ impl TestNode {
             received: Vec::new(),
             closed: Vec::new(),
             broadcast: Vec::new(),
+            broadcast_order: BroadcastOrder::default(),
             shut_down: false,
             acks: Vec::new(),
             lease_us: 0,
@@ -442,9 +445,10 @@ impl TestNode {
             };
             self.step(core, CoreEvent::JobDone { fan_out, result: result.map(|()| merge_arg) });
         }
-        for commands in actions.cluster_broadcast {
-            self.cores[core].shared().cluster.traffic.unqueue(commands.len() as u64);
-            self.broadcast.extend(commands);
+        for batch in actions.cluster_broadcast {
+            self.cores[core].shared().cluster.traffic.unqueue(batch.bytes_len());
+            self.broadcast_order.add(batch);
+            self.broadcast.extend(std::iter::from_fn(|| self.broadcast_order.take_due()).flatten());
         }
         for (to, message) in actions.messages {
             self.step(to.index(), CoreEvent::Message { from: CoreId(core as u16), message });

@@ -11,7 +11,7 @@ use crate::{
         connection::Session,
         event::ShutdownOptions,
         jobs::JobTask,
-        rpc::report::{CoreReport, ReportPayload},
+        rpc::report::{CoreReport, ReportPayload, SubscriptionKind},
         transaction::{script_cache::ScriptSource, snapshot::AfterSnapshot},
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -71,6 +71,8 @@ pub enum StartOutcome {
     /// Only these cores report. Unlike with `FanOut`, the connection's later requests may run
     /// meanwhile. A message gets its number on each core as a further argument.
     FanOutTo(Vec<CoreId>),
+    /// Likewise, for a message that these cores deliver.
+    Publish(SubscriptionKind, Vec<CoreId>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
     RetryLater,
     /// The handler has stopped the session. The command is retried when that resumes.

@@ -20,6 +20,7 @@ use crate::{
         replication::StreamBatch,
     },
     origin::{ConnId, CoreId, PeerAddr},
+    shared::cluster::broadcast::BroadcastBatch,
     shared::replication::acks::AckCounter,
 };
 
@@ -231,7 +232,7 @@ pub struct CoreActions {
     /// `replication_batches`.
     pub ack_waits: Vec<Arc<AckCounter>>,
     /// Published messages, for the other nodes of the cluster.
-    pub cluster_broadcast: Vec<Vec<u8>>,
+    pub cluster_broadcast: Vec<BroadcastBatch>,
     /// Connections that have become replica links. The replication thread writes to them, and the
     /// core continues to read.
     pub attach_replicas: Vec<SyncRequest>,

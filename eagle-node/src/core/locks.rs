@@ -43,7 +43,6 @@ use crate::{
     },
     engine::{
         ShardEngine,
-        publication_gates::GateOwner,
         request::{
             LockRange, PeerRequest, RequestContext, RequestId, RequestKind, RequestMeta, SlotCheck,
         },
@@ -422,7 +421,7 @@ impl Core {
         self.engine.propagate_transaction_end(conn);
         (0..locks.shards.len()).for_each(|nth| self.unlock_shard(locks, nth, conn));
         self.engine.stop_coordinating(conn);
-        self.engine.publication_gates.end(GateOwner::Transaction(conn));
+        self.engine.publication_gates.end_transaction(conn);
     }
 
     /// Unlocks only the shards that these responses show as locked.

@@ -24,6 +24,7 @@ use crate::{
         },
     },
     origin::ConnId,
+    shared::cluster::broadcast::BroadcastBatch,
     shared::replication::acks::AckCounter,
 };
 
@@ -71,7 +72,7 @@ pub(crate) struct OngoingWork {
     /// The subscriptions of this core's clients.
     pub channels: ChannelTable,
     /// Messages that clients have published in this turn, for other nodes.
-    pub cluster_broadcast: Vec<u8>,
+    pub cluster_broadcast: BroadcastBatch,
     /// This core's script cache and script engine.
     pub scripts: ScriptCache,
     /// The transactions that other cores have shipped to this one.

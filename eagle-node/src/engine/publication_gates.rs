@@ -5,9 +5,9 @@
 //!  a write publishes ─▶ its gate ─▶ the transaction ends ─▶ its position is durable ─▶ settled
 //! ```
 //!
-//! A publication travels to its receiving cores at once, with the number of its gate. They deliver
-//! it, and those after it, once this core has told them that the gate is settled. Gates are settled
-//! in the order of their numbers.
+//! A publication travels to its receiving cores at once, which deliver it, and those after it, once
+//! this core has told them that its gate is settled. Gates are settled in the order of their
+//! numbers.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,10 @@ use super::{
     ShardEngine,
     durability::commit_gate::{DurabilityLevel, DurablePosition},
 };
-use crate::origin::{ClientId, ConnId, CoreId};
+use crate::{
+    origin::{ClientId, ConnId, CoreId},
+    shared::cluster::broadcast::BroadcastBatch,
+};
 
 /// What must end before the position of a gate is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +40,8 @@ enum GateState {
     Open,
     Ended,
     Waiting(DurablePosition),
+    /// It has no write to wait for.
+    Ready,
     /// Its write will never be acknowledged.
     Lost,
 }
@@ -48,13 +53,71 @@ pub(crate) struct PublicationGate {
     pub(crate) number: u64,
     owner: GateOwner,
     state: GateState,
-    level: DurabilityLevel,
+    /// `None` if it only waits for its owner.
+    level: Option<DurabilityLevel>,
+    /// The cores that have got its keyspace events.
     pub(crate) receivers: SmallVec<CoreId, 8>,
-    /// Encoded messages for the other nodes of a cluster.
-    pub(crate) broadcast: Vec<u8>,
+    /// The numbers of its messages. Those from `last_run` on were taken together.
+    pub(crate) runs: Vec<MessageRun>,
+    last_run: usize,
+    pub(crate) broadcast: BroadcastBatch,
+}
+
+/// The messages of a transaction that have the same number on a receiver.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MessageRun {
+    pub(crate) receiver: CoreId,
+    pub(crate) number: u64,
+    pub(crate) len: u64,
+}
+
+/// Where a message stands among the publications of a receiver.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MessagePlace {
+    pub(crate) number: u64,
+    /// It belongs to a [`MessageRun`], whose messages arrive in order.
+    pub(crate) is_in_run: bool,
+}
+
+impl MessagePlace {
+    pub(crate) fn single(number: u64) -> Self {
+        Self { number, is_in_run: false }
+    }
+
+    pub(crate) fn encode(self) -> [u8; 8] {
+        (self.number << 1 | u64::from(self.is_in_run)).to_le_bytes()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        let bits = u64::from_le_bytes(bytes.as_chunks().0[0]);
+        Self { number: bits >> 1, is_in_run: bits & 1 == 1 }
+    }
 }
 
 impl PublicationGate {
+    /// The places of a further message. It joins the last numbers if it may, and if they cover its
+    /// receivers. Numbers that were taken at different times could order it differently on each.
+    pub(crate) fn add_message(
+        &mut self,
+        receivers: &[CoreId],
+        may_join: bool,
+        take_numbers: impl FnOnce() -> SmallVec<u64, 8>,
+    ) -> SmallVec<MessagePlace, 8> {
+        let has_run = |it: &CoreId| self.runs[self.last_run..].iter().any(|r| r.receiver == *it);
+        if !may_join || !receivers.iter().all(has_run) {
+            self.last_run = self.runs.len();
+            let new_run = |(&receiver, number)| MessageRun { receiver, number, len: 0 };
+            self.runs.extend(receivers.iter().zip(take_numbers()).map(new_run));
+        }
+        let place = |receiver: &CoreId| {
+            let run = self.runs[self.last_run..].iter_mut().find(|run| run.receiver == *receiver);
+            let run = run.expect("each receiver has one");
+            run.len += 1;
+            MessagePlace { number: run.number, is_in_run: true }
+        };
+        receivers.iter().map(place).collect()
+    }
+
     pub(crate) fn add_receivers(&mut self, cores: &[CoreId]) {
         for core in cores {
             if !self.receivers.contains(core) {
@@ -75,8 +138,6 @@ pub(crate) struct PublicationGates {
     last_number: u64,
     /// The numbers of those whose owners have not ended.
     open: SmallVec<(GateOwner, u64), 4>,
-    /// The last gate with messages for other nodes.
-    last_broadcast: u64,
 }
 
 impl PublicationGates {
@@ -89,20 +150,21 @@ impl PublicationGates {
     pub(crate) fn open(
         &mut self,
         owner: GateOwner,
-        level: DurabilityLevel,
+        level: Option<DurabilityLevel>,
     ) -> &mut PublicationGate {
         let known = self.open.iter().find(|it| it.0 == owner).map(|it| it.1);
         let number = known.unwrap_or_else(|| {
             self.last_number += 1;
             let (number, state) = (self.last_number, GateState::Open);
-            let (receivers, broadcast) = (SmallVec::new(), Vec::new());
             self.queue.push_back(PublicationGate {
                 number,
                 owner,
                 state,
                 level,
-                receivers,
-                broadcast,
+                receivers: SmallVec::new(),
+                runs: Vec::new(),
+                last_run: 0,
+                broadcast: BroadcastBatch::default(),
             });
             self.open.push((owner, number));
             number
@@ -117,18 +179,10 @@ impl PublicationGates {
         &mut self.queue[(number - first) as usize]
     }
 
-    /// The buffer for a message to other nodes, if it must wait: for its own gate, or for an
-    /// earlier message.
-    pub(crate) fn broadcast_buffer(&mut self, own: Option<u64>) -> Option<&mut Vec<u8>> {
-        let waits = self.queue.front().is_some_and(|gate| gate.number <= self.last_broadcast);
-        self.last_broadcast = self.last_broadcast.max(own.or(waits.then_some(0))?);
-        Some(&mut self.get(self.last_broadcast).broadcast)
-    }
-
     /// Makes the gate of an owner wait for a sync, if it has one.
     pub(crate) fn require_sync(&mut self, owner: GateOwner) {
         if self.open.iter().any(|it| it.0 == owner) {
-            self.open(owner, DurabilityLevel::Synced);
+            self.open(owner, Some(DurabilityLevel::Synced));
         }
     }
 
@@ -142,6 +196,12 @@ impl PublicationGates {
                 gate.state = GateState::Ended;
             }
         }
+    }
+
+    /// Records that the transaction of a client of this core has ended.
+    #[inline]
+    pub(crate) fn end_transaction(&mut self, conn: ConnId) {
+        self.end(GateOwner::Transaction(conn));
     }
 
     /// The owners that have not ended.
@@ -162,7 +222,11 @@ impl ShardEngine {
     pub(crate) fn seal_publication_gates(&mut self, accepts_writes: bool) {
         let is_sealed = |gate: &PublicationGate| matches!(gate.state, GateState::Ended);
         for gate in self.publication_gates.queue.iter_mut().filter(|gate| is_sealed(gate)) {
-            let (level, replicas) = (gate.level, &mut self.gate.replicas);
+            let Some(level) = gate.level else {
+                gate.state = GateState::Ready;
+                continue;
+            };
+            let replicas = &mut self.gate.replicas;
             let replica_batch = match gate.owner {
                 // Its writes may all be on other shards.
                 GateOwner::Transaction(_) if accepts_writes => replicas.require_batch(level),
@@ -202,7 +266,9 @@ impl ShardEngine {
     pub(crate) fn lose_publication_gates(&mut self) {
         let watermarks = self.gate.watermarks();
         for gate in &mut self.publication_gates.queue {
-            if !matches!(gate.state, GateState::Waiting(position) if watermarks.covers(position)) {
+            let is_safe = gate.level.is_none()
+                || matches!(gate.state, GateState::Waiting(at) if watermarks.covers(at));
+            if !is_safe {
                 gate.state = GateState::Lost;
             }
         }

@@ -6,7 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart, shutdown::Shutdown};
+use super::{
+    MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart, shutdown::ShutdownProgress,
+};
 use crate::{
     audit::AuditTimer,
     core::{event::ShutdownRequest, idle::IDLE_TICK_US},
@@ -28,7 +30,7 @@ impl ServerNode {
     /// # Errors
     /// A core has failed, or a write or sync of a pool.
     pub(super) fn wait(mut self) -> Result<(), StartError> {
-        let mut shutdown = Shutdown::default();
+        let mut shutdown = ShutdownProgress::default();
         let (mut exited_cores, mut last_refresh) = (0, Instant::now());
         let mut scrub_file = self.pools.as_ref().map(|pools| ScrubFileWriter::new(pools.dir()));
         let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
@@ -104,7 +106,7 @@ impl ServerNode {
     }
 
     /// Replaces this process if a thread has asked for that, unless it is stopping anyway.
-    fn restart_if_requested(&self, shutdown: &Shutdown) -> Result<(), StartError> {
+    fn restart_if_requested(&self, shutdown: &ShutdownProgress) -> Result<(), StartError> {
         let shared = &self.handles.shared;
         match shared.restart.get() {
             Some(reason) if !shutdown.is_in_progress() => {

@@ -135,7 +135,7 @@ impl SnapshotFacts {
 
 /// The progress of a shutdown.
 #[derive(Debug, Default)]
-pub(super) struct Shutdown {
+pub(super) struct ShutdownProgress {
     step: ShutdownStep,
     /// When the step ends in any case. That of `BeforeSnapshot` only applies to `NOSAVE`.
     deadline: Option<Instant>,
@@ -151,7 +151,7 @@ pub(super) struct Shutdown {
     is_link_drained: bool,
 }
 
-impl Shutdown {
+impl ShutdownProgress {
     pub(super) fn is_in_progress(&self) -> bool {
         !matches!(self.step, ShutdownStep::None)
     }
@@ -184,7 +184,7 @@ impl Shutdown {
 
 impl ServerNode {
     /// Starts, joins or aborts a shutdown.
-    pub(super) fn on_request(&mut self, request: ShutdownRequest, shutdown: &mut Shutdown) {
+    pub(super) fn on_request(&mut self, request: ShutdownRequest, shutdown: &mut ShutdownProgress) {
         let ShutdownRequest { options, reply } = request;
         let Some(mut options) = options else {
             if shutdown.is_saving() || matches!(shutdown.step, ShutdownStep::Replicas { .. }) {
@@ -216,7 +216,7 @@ impl ServerNode {
     }
 
     /// Continues a shutdown, if there is one. Returns false if it gives up on the cores.
-    pub(super) fn advance_shutdown(&mut self, shutdown: &mut Shutdown) -> bool {
+    pub(super) fn advance_shutdown(&mut self, shutdown: &mut ShutdownProgress) -> bool {
         let is_overdue = shutdown.is_overdue();
         let is_immediate = shutdown.has_request(|options| options.is_immediate);
         match &shutdown.step {
@@ -263,7 +263,7 @@ impl ServerNode {
     }
 
     /// Begins the first step that the requests still need.
-    fn choose_step(&mut self, shutdown: &mut Shutdown) {
+    fn choose_step(&mut self, shutdown: &mut ShutdownProgress) {
         let needs = shutdown.requests.iter().map(|(options, _)| self.snapshot_need(*options));
         if let Some(need) = needs.max().filter(|need| *need > shutdown.attempted) {
             return self.prepare_snapshot(need, shutdown);
@@ -288,7 +288,7 @@ impl ServerNode {
     }
 
     /// Ends a shutdown that was aborted, or has no request left.
-    fn resume(&mut self, shutdown: &mut Shutdown) {
+    fn resume(&mut self, shutdown: &mut ShutdownProgress) {
         self.handles.shared.snapshots.cancel_final();
         self.handles.shared.is_stopping.store(false, Ordering::Release);
         signal::on_shutdown_cancelled();
@@ -328,7 +328,7 @@ impl ServerNode {
         self.pools.is_some() && is_standalone && !is_placed && has_imported_files(&config)
     }
 
-    fn prepare_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+    fn prepare_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut ShutdownProgress) {
         tracing::warn!("Writing a last snapshot for the shutdown.");
         shutdown.enter(
             ShutdownStep::BeforeSnapshot(need),
@@ -343,7 +343,7 @@ impl ServerNode {
         self.pause_for_snapshot(shutdown);
     }
 
-    fn pause_for_snapshot(&self, shutdown: &Shutdown) {
+    fn pause_for_snapshot(&self, shutdown: &ShutdownProgress) {
         let shared = &self.handles.shared;
         // Without pools, writes after the snapshot would be lost. Whoever says `SAVE` may use it
         // without them too.
@@ -359,7 +359,7 @@ impl ServerNode {
 
     /// Whether the final snapshot cannot succeed, or `NOSAVE` must not wait for it. After a disk
     /// error, only a rescue can succeed.
-    fn is_snapshot_prevented(&self, need: SnapshotNeed, shutdown: &Shutdown) -> bool {
+    fn is_snapshot_prevented(&self, need: SnapshotNeed, shutdown: &ShutdownProgress) -> bool {
         let shared = &self.handles.shared;
         need < SnapshotNeed::Rescue && !shared.integrity.can_save()
             || shared.loading.is_loading()
@@ -368,7 +368,7 @@ impl ServerNode {
                 && shutdown.has_request(|options| options.save == Some(false))
     }
 
-    fn try_begin_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+    fn try_begin_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut ShutdownProgress) {
         let (shared, pause) = (&self.handles.shared, &self.handles.shutdown.for_shutdown);
         shared.snapshots.in_progress().into_iter().for_each(|other| shared.snapshots.abort(other));
         if (!pause.is_on() || pause.are_all_quiescent(self.cores))
@@ -381,7 +381,7 @@ impl ServerNode {
         }
     }
 
-    fn wait_for_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+    fn wait_for_snapshot(&mut self, need: SnapshotNeed, shutdown: &mut ShutdownProgress) {
         match self.handles.shared.snapshots.final_outcome() {
             None => {}
             Some(FinalOutcome::Postponed) => {
@@ -401,7 +401,7 @@ impl ServerNode {
     }
 
     /// Refuses the requests that needed the snapshot. One that now needs a rescue gets that first.
-    fn on_snapshot_failed(&mut self, need: SnapshotNeed, shutdown: &mut Shutdown) {
+    fn on_snapshot_failed(&mut self, need: SnapshotNeed, shutdown: &mut ShutdownProgress) {
         (shutdown.attempted, shutdown.is_snapshot_complete) = (shutdown.attempted.max(need), false);
         let is_refused = |(options, _): &mut (ShutdownOptions, _)| {
             let refused = SnapshotNeed::Required..=need.max(SnapshotNeed::Required);
@@ -420,14 +420,14 @@ impl ServerNode {
     }
 
     /// Asks the supervisor for more time while the final snapshot is written.
-    pub(super) fn extend_stop_timeout(&mut self, shutdown: &Shutdown) {
+    pub(super) fn extend_stop_timeout(&mut self, shutdown: &ShutdownProgress) {
         if shutdown.is_saving() {
             self.supervisor.notify_stopping(SAVE_TIMEOUT_EXTENSION);
         }
     }
 
     /// Waits for the replicas to catch up, if there are any.
-    fn flush_replicas(&mut self, shutdown: &mut Shutdown) {
+    fn flush_replicas(&mut self, shutdown: &mut ShutdownProgress) {
         let shared = &self.handles.shared;
         // On a replica, the pause would also stop the primary's stream halfway.
         if shared.replicas.acking_replicas() == 0 || !shared.config().1.replica.is_primary() {
@@ -454,7 +454,7 @@ impl ServerNode {
     }
 
     /// Continues the shutdown once the replicas have caught up or timed out.
-    fn wait_for_replicas(&mut self, shutdown: &mut Shutdown) {
+    fn wait_for_replicas(&mut self, shutdown: &mut ShutdownProgress) {
         let replicas = &self.handles.shared.replicas;
         // Whether the pause of writes has taken effect on every core.
         let is_quiescent = self.handles.shutdown.for_shutdown.are_all_quiescent(self.cores);
@@ -468,7 +468,7 @@ impl ServerNode {
     }
 
     /// Ends the link to the primary once forwarded clients have their replies.
-    fn wait_for_forwarded(&mut self, shutdown: &mut Shutdown) {
+    fn wait_for_forwarded(&mut self, shutdown: &mut ShutdownProgress) {
         if !self.discovery.iter().any(DiscoveryServer::is_forwarding) || shutdown.is_overdue() {
             let step = ShutdownStep::Link(self.job_context.replica_controller.shut_down());
             // A replica that has paused writes for its snapshot applies nothing more.
@@ -480,7 +480,7 @@ impl ServerNode {
     }
 
     /// Lets the cores serve the received requests and exit.
-    fn drain_cores(&mut self, shutdown: &mut Shutdown) {
+    fn drain_cores(&mut self, shutdown: &mut ShutdownProgress) {
         let timeout = self.shutdown_timeout().max(DRAIN_MIN);
         shutdown.enter(ShutdownStep::Draining(Instant::now()), Some(timeout));
         self.cancel_snapshot();
@@ -493,7 +493,7 @@ impl ServerNode {
     }
 
     /// The last steps, after the cores have exited.
-    pub(super) fn finish_shutdown(&mut self, shutdown: &Shutdown) {
+    pub(super) fn finish_shutdown(&mut self, shutdown: &ShutdownProgress) {
         // Later writes are sent within the rest of shutdown-timeout.
         while !self.handles.shared.replicas.is_stream_sent() && !shutdown.is_overdue() {
             thread::sleep(POLL_INTERVAL);

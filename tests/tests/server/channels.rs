@@ -177,6 +177,42 @@ fn a_script_that_has_published_blocks_neither_publishers_nor_readers() {
     assert_eq!([(); 2].map(|()| next(&mut subscriber)[1].clone()), ["first", "second"]);
 }
 
+#[test]
+fn no_message_comes_between_those_of_a_transaction() {
+    // Two clients publish pairs around writes to other shards, and a third single messages.
+    let script = "for _, it in ipairs{'(', ')'} do redis.call('PUBLISH','room',it) \
+                  redis.call('MSET','a',1,'b',1,'c',1) end";
+    let exec = "MULTI\r\nPUBLISH room (\r\nMSET d 1 e 1 f 1\r\nPUBLISH room )\r\nEXEC".to_owned();
+    let requests = [exec, format!("EVAL \"{script}\" 0"), "PUBLISH room -".to_owned()];
+    for lends in ["yes", "no"] {
+        let node = ServerProcess::eagledb(&["--shards", "4", "--lend-cores", lends]);
+        let (mut readers, mut writers) = (connect_four(&node), connect_four(&node));
+        readers.iter_mut().for_each(|reader| drop(reader.call(&["SUBSCRIBE", "room"])));
+        for (writer, lines) in writers.iter_mut().zip(&requests) {
+            writer.write(format!("{lines}\r\n").repeat(ROUNDS).as_bytes()).expect("it reads");
+        }
+        let heard = readers
+            .map(|mut it| String::from_iter((0..5 * ROUNDS).map(|_| next(&mut it)[1].clone())));
+        assert_eq!(heard[0].matches("()").count(), 2 * ROUNDS, "{}", heard[0]);
+        assert!(heard.iter().all(|it| *it == heard[0]));
+    }
+}
+
+#[test]
+fn a_transaction_gets_its_own_message_only_if_it_was_subscribed_then() {
+    // It is delivered after the transaction, whose subscription has changed twice by then.
+    let node = node_with_events("");
+    let [mut client, mut other, ..] = connect_four(&node);
+    other.call(&["SUBSCRIBE", "room"]);
+    let lines =
+        "PUBLISH room 1\r\nSUBSCRIBE room\r\nPUBLISH room 2\r\nUNSUBSCRIBE\r\nPUBLISH room 3";
+    client.write(format!("MULTI\r\n{lines}\r\nEXEC\r\n").as_bytes()).expect("it reads");
+    (0..7).for_each(|_| drop(client.reply().expect("a reply")));
+    assert_eq!([(); 3].map(|()| next(&mut other)[1].clone()), ["1", "2", "3"]);
+    assert_eq!(next(&mut client), ["message", "2"]);
+    assert_eq!(text(&client.call(&["PING"])), "PONG");
+}
+
 fn is_closed(error: &std::io::Error) -> bool {
     !matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut)
 }

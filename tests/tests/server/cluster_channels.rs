@@ -199,3 +199,27 @@ fn a_restarted_node_gets_the_messages_since_its_start() {
     publisher.call(&["PUBLISH", "news", "first"]);
     assert_eq!(message(&mut reader), "first");
 }
+
+#[test]
+fn other_nodes_get_the_messages_of_different_clients_in_order() {
+    // Clients of all cores publish one after the other, while a transaction waits for its sync.
+    let options = "--shards 4 --pool file --sync always --enable-debug-command yes";
+    let cluster = TestCluster::start(2, &Vec::from_iter(options.split(' ')));
+    cluster.meet(0, 1);
+    let (mut writer, mut clients) = (cluster.connect(0), [(); 8].map(|()| cluster.connect(0)));
+    writer.call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    cluster.await_agreement();
+    wait_until("it serves", || text(&writer.call(&["SET", "a", "0"])) == "OK");
+    let mut reader = subscriber(&cluster, 1, &["SUBSCRIBE", "room"]);
+    writer.call(&["DEBUG", "STORAGE", "DELAY-SYNC", "200"]);
+    writer.write(b"MULTI\r\nSET a 1\r\nPUBLISH room own\r\nEXEC\r\n").expect("it reads");
+    wait_until("it has published", || {
+        text(&clients[0].call(&["INFO", "commandstats"])).contains("publish")
+    });
+    let texts = Vec::from_iter((0..clients.len()).map(|nth| nth.to_string()));
+    for (client, text) in clients.iter_mut().zip(&texts) {
+        client.call(&["PUBLISH", "room", text]);
+    }
+    assert_eq!(message(&mut reader), "own");
+    assert_eq!(Vec::from_iter(texts.iter().map(|_| message(&mut reader))), texts);
+}

@@ -20,7 +20,13 @@ use super::{connection::BusOptions, frame::BusFrame, message_link::MessageLink};
 use crate::{
     client::LoopbackListeners,
     cluster::{NodeAddress, driver::bus_address_of},
-    shared::{SharedState, cluster::ClusterView},
+    shared::{
+        SharedState,
+        cluster::{
+            ClusterView,
+            broadcast::{BroadcastBatch, BroadcastOrder},
+        },
+    },
     topology::NodeId,
 };
 
@@ -32,13 +38,21 @@ const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Sends the cores' published messages to all other nodes, forever.
 pub(crate) async fn broadcast_published(
-    mut published: UnboundedReceiver<Vec<u8>>,
+    mut published: UnboundedReceiver<BroadcastBatch>,
     bus: BusOptions,
     shared: Arc<SharedState>,
 ) {
     let (mut version, mut me, mut others) = (u64::MAX, None, Vec::new());
-    let mut links = BTreeMap::new();
-    while let Some(commands) = published.recv().await {
+    let (mut links, mut order) = (BTreeMap::new(), BroadcastOrder::default());
+    loop {
+        let Some(commands) = order.take_due() else {
+            shared.cluster.traffic.set_blocked(order.bytes_len());
+            let Some(batch) = published.recv().await else { return };
+            order.add(batch);
+            std::iter::from_fn(|| published.try_recv().ok()).for_each(|batch| order.add(batch));
+            continue;
+        };
+        shared.cluster.traffic.set_blocked(0);
         let bytes = commands.len() as u64;
         if version != shared.cluster.version() {
             version = shared.cluster.version();

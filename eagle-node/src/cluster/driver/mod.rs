@@ -90,6 +90,7 @@ use crate::{
     },
     os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError, threads::spawn_named},
     replication::replica::{ReplicaController, cluster_role::RoleTracker, read_synced_group},
+    shared::cluster::broadcast::BroadcastBatch,
     shared::{SharedState, replication::failover::FailoverRequest, shutdown::ShutdownState},
     topology::{NodeId, TopologyNode},
 };
@@ -115,7 +116,7 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Queues published messages for the other nodes. It never blocks.
-pub(crate) type PublishSender = UnboundedSender<Vec<u8>>;
+pub(crate) type PublishSender = UnboundedSender<BroadcastBatch>;
 
 /// Reports the result of a client's change.
 pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), ClusterChangeError>) + Send>;

@@ -110,7 +110,12 @@ impl Core {
             StartOutcome::Replied => session.reply(|to| to.out.extend_from_slice(reply)),
             // 0: no value for the merge step.
             StartOutcome::FanOut => self.start_reports(session, context, 0),
-            StartOutcome::FanOutTo(cores) => self.start_reports_from(session, context, &cores),
+            StartOutcome::FanOutTo(cores) => {
+                self.start_reports_from(session, context, &cores, None)
+            }
+            StartOutcome::Publish(kind, cores) => {
+                self.start_reports_from(session, context, &cores, Some(kind))
+            }
             // Too many requests to another core are in flight.
             StartOutcome::RetryLater => {
                 session.stop_reason = StopReason::AwaitsCredit;

@@ -296,6 +296,7 @@ pub(crate) fn end_member<'k>(
 ) -> bool {
     let member = home.hold.transaction.take().expect("a member is running");
     home.metrics.stats.direct_transactions += 1;
+    home.engine.publication_gates.end_transaction(session.conn);
     if !home.engine.replication.is_flushed() {
         home.engine.propagate_transaction_end(session.conn);
     }

@@ -681,6 +681,7 @@ fn append_commit(core: &mut Core, transaction: TransactionId, is_all_keys: bool)
 fn finish_parts(home: &mut Core, now: TurnTime) {
     let DirectTransaction { conn, writes, cores, called, .. } = *current(home);
     home.hold.transaction = None;
+    home.engine.publication_gates.end_transaction(conn);
     if !home.engine.replication.is_flushed() {
         home.engine.propagate_transaction_end(conn);
     }

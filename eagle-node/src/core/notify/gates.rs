@@ -1,47 +1,20 @@
-//! The core's part in the [gates of publications](crate::engine::publication_gates): it opens those
-//! of messages, reports the settled ones, and drops what a lost one holds.
+//! The core's part in the [gates of publications](crate::engine::publication_gates): it reports the
+//! settled ones, and drops the keyspace events that a lost one holds.
 
-use eagle_resp::Args;
 use eagle_shard::{call::DbId, spec::CommandFlags};
 
 use crate::{
     core::{
         Core,
         connection::Session,
-        moves::pins,
         notify::tables::{GateId, PendingPublication},
-        rpc::{events::PeerEvent, report::SubscriptionKind},
+        rpc::events::PeerEvent,
     },
-    engine::publication_gates::GateOwner,
-    origin::CoreId,
+    engine::publication_gates::{GateOwner, MessageRun},
+    shared::subscribers::numbers::OTHER_NODES,
 };
 
 impl Core {
-    /// The gate of a session's message to these cores, if it is published in a transaction.
-    pub(crate) fn message_gate(&mut self, session: &Session, cores: &[CoreId]) -> Option<u64> {
-        (session.keys_are_locked() && self.engine.gates_publications()).then(|| {
-            let level = self.engine.durability_level(session.options.durability);
-            let owner = GateOwner::Transaction(session.conn);
-            let gate = self.engine.publication_gates.open(owner, level);
-            gate.add_receivers(cores);
-            gate.number
-        })
-    }
-
-    /// Publishes such a message on this core alone. Returns the number of its receivers.
-    pub(crate) fn publish_gated(
-        &mut self,
-        kind: SubscriptionKind,
-        args: Args<'_>,
-        gate: u64,
-    ) -> u64 {
-        pins::pin_listeners(self);
-        let number = self.shared.publication_numbers(self.cores).take(&[self.id])[0];
-        let message = PendingPublication::Message(kind, args.into(), None, None);
-        self.ongoing.keyspace_events.add_pending(number, (self.id, gate), message);
-        self.count_receivers(kind, &args[1])
-    }
-
     /// Tells the receivers of the gates that are settled. Called after the turn's commit.
     pub(super) fn settle_gates(&mut self) {
         let is_busy = |it: &Session| it.script.as_ref().is_some_and(|run| run.busy_guard.is_some());
@@ -71,8 +44,14 @@ impl Core {
                 let event = PeerEvent::GateSettled { number: gate.number, is_lost };
                 self.events_for(core).add(event, DbId(0), &[]);
             }
+            for MessageRun { receiver, number, len } in gate.runs {
+                if receiver != OTHER_NODES {
+                    let event = PeerEvent::MessagesSettled { number, len, is_lost };
+                    self.events_for(receiver).add(event, DbId(0), &[]);
+                }
+            }
             // Other nodes could not tell that a message is missing, so they get it in any case.
-            self.ongoing.cluster_broadcast.extend(gate.broadcast);
+            self.ongoing.cluster_broadcast.append(gate.broadcast);
         }
     }
 
@@ -84,19 +63,13 @@ impl Core {
         if !is_lost {
             return;
         }
-        let held = events.pending.iter_mut().flatten().filter(|(id, _)| *id == gate);
-        let take = |(_, it): &mut (_, _)| std::mem::replace(it, PendingPublication::Dropped);
         let mut names = Vec::new();
-        for publication in Vec::from_iter(held.map(take)) {
-            match publication {
-                PendingPublication::Event(event, ..) if !names.contains(&event.name) => {
-                    names.push(event.name);
-                }
-                PendingPublication::Message(kind, args, ..) => {
-                    let receivers = Vec::from_iter(self.receivers(kind, &args.as_args()[1]));
-                    receivers.into_iter().for_each(|conn| self.kill_client(conn, false));
-                }
-                _ => {}
+        for publication in events.pending.iter_mut().flatten() {
+            if let PendingPublication::Event(own, event, ..) = *publication
+                && own == gate
+            {
+                names.extend((!names.contains(&event.name)).then_some(event.name));
+                *publication = PendingPublication::Dropped;
             }
         }
         if !names.is_empty() {

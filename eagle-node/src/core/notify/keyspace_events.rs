@@ -14,9 +14,6 @@
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
-use std::sync::Arc;
-
-use eagle_resp::{Args, pieces::SharedBytes};
 use eagle_shard::{
     call::{DbId, UnixMs},
     keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
@@ -31,9 +28,8 @@ use crate::{
         moves::pins,
         notify::tables::{KeyspaceEvents, PendingPublication},
         rpc::{
-            events::{EVENTS_BYTES_MAX, PeerEvent, PeerEvents},
-            link::ReportRequest,
-            report::{ReportPayload, SubscriptionKind},
+            events::{PeerEvent, PeerEvents},
+            report::SubscriptionKind,
         },
     },
     engine::{
@@ -41,7 +37,6 @@ use crate::{
         request::RequestMeta,
     },
     origin::{ClientId, CoreId},
-    shared::client_memory::SharedCopy,
 };
 
 /// For how many pending events a core keeps space after a burst.
@@ -144,7 +139,7 @@ impl Core {
         cores.retain(|core| self.events_for(*core).accepts(change.event, change.key));
         let numbers = self.shared.publication_numbers(self.cores).take(&cores);
         let gate = gate.filter(|_| !cores.is_empty()).map_or(0, |(owner, level)| {
-            let gate = self.engine.publication_gates.open(owner, level);
+            let gate = self.engine.publication_gates.open(owner, Some(level));
             gate.add_receivers(&cores);
             gate.number
         });
@@ -177,61 +172,21 @@ impl Core {
     /// order although they run on several shards. If so, stops the session.
     #[inline]
     pub(crate) fn waits_for_event_order(&mut self, session: &mut Session) -> bool {
-        let events = &mut self.ongoing.keyspace_events;
         let is_exec = session.transaction.as_ref().is_some_and(|it| it.is_exec());
-        if !is_exec || !session.replies.has_pending_effects() {
-            return false;
-        }
-        let of_commands = events.notify_flags.classes() - EventClass::EXPIRED - EventClass::EVICTED;
-        events.subscriber_cores.refresh(&self.shared.keyspace_subscribers);
-        let waits = !of_commands.is_empty() && events.has_subscribers();
+        let waits =
+            is_exec && session.replies.has_pending_effects() && self.publishes_command_events();
         if waits {
             session.stop_reason = StopReason::AwaitsReplies;
         }
         waits
     }
 
-    /// Serves this core's part of `PUBLISH`. The fourth argument has its number and its gate.
-    pub(crate) fn publish_in_order(
-        &mut self,
-        kind: SubscriptionKind,
-        (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
-        request: ReportRequest,
-    ) {
-        let [number, gate] = [0, 1].map(|nth| u64::from_le_bytes(args[3].as_chunks().0[nth]));
-        let message = shared.as_ref().map_or(&args[2], |shared| shared.bytes());
-        // A shared message has taken credit, as if it were in the request.
-        let request_bytes = request.request_bytes + message.len() - args[2].len();
-        let (from, mut request) = (request.from, Some(ReportRequest { request_bytes, ..request }));
+    /// Whether a client may get keyspace events that commands cause.
+    pub(super) fn publishes_command_events(&mut self) -> bool {
         let events = &mut self.ongoing.keyspace_events;
-        if gate == 0 && number == events.delivered {
-            events.advance();
-            return self.publish_message(kind, (args, shared), request);
-        }
-        // A transaction cannot end without the count. Other requests return their credit, which
-        // reads need too, until that would let the waiting messages grow without bounds.
-        events.waiting_bytes += request_bytes + size_of::<PendingPublication>();
-        let is_answered = gate > 0 || events.waiting_bytes <= EVENTS_BYTES_MAX;
-        if let Some(request) = request.take_if(|_| is_answered) {
-            pins::pin_listeners(self);
-            let count = self.count_receivers(kind, &args[1]);
-            self.send_report(request, ReportPayload::Counts(vec![count]));
-        }
-        let message = PendingPublication::Message(kind, args.into(), shared, request);
-        self.ongoing.keyspace_events.add_pending(number, (from, gate), message);
-    }
-
-    fn publish_message(
-        &mut self,
-        kind: SubscriptionKind,
-        (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
-        request: Option<ReportRequest>,
-    ) {
-        let message = shared.as_ref().map_or(&args[2], |shared| shared.bytes());
-        let count = self.deliver_message(kind, &args[1], message, shared.clone());
-        if let Some(request) = request {
-            self.send_report(request, ReportPayload::Counts(vec![count]));
-        }
+        let of_commands = events.notify_flags.classes() - EventClass::EXPIRED - EventClass::EVICTED;
+        events.subscriber_cores.refresh(&self.shared.keyspace_subscribers);
+        !of_commands.is_empty() && events.has_subscribers()
     }
 
     /// Handles events from another core or from this one.
@@ -249,8 +204,12 @@ impl Core {
                     self.on_settled((from, number), is_lost);
                 }
                 PeerEvent::Keyspace(number, event, gate) => {
-                    let event = PendingPublication::Event(event, db, key.into());
-                    self.ongoing.keyspace_events.add_pending(number, (from, gate), event);
+                    let event = PendingPublication::Event((from, gate), event, db, key.into());
+                    *self.ongoing.keyspace_events.entry(number) = Some(event);
+                }
+                PeerEvent::MessagesSettled { number, len, is_lost } => {
+                    let run = self.ongoing.keyspace_events.run(number);
+                    (run.len, run.is_lost) = (Some(len), is_lost);
                 }
                 PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
                 PeerEvent::NameUse { kind, is_added } => {
@@ -317,9 +276,12 @@ impl Core {
     fn publish_events(&mut self) {
         while self.ongoing.keyspace_events.has_due() {
             match self.ongoing.keyspace_events.advance().expect("it is due") {
-                PendingPublication::Event(event, db, key) => self.publish_event(event, db, &key),
-                PendingPublication::Message(kind, args, shared, request) => {
-                    self.publish_message(kind, (args.as_args(), shared), request);
+                PendingPublication::Event(_, event, db, key) => self.publish_event(event, db, &key),
+                PendingPublication::Message(message) => self.publish_pending(*message, false),
+                PendingPublication::Run(run) => {
+                    for message in run.messages {
+                        self.publish_pending(message, run.is_lost);
+                    }
                 }
                 PendingPublication::Dropped => {}
             }

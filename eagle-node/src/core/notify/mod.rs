@@ -1,10 +1,12 @@
 //! Push messages to clients: pub/sub messages (`pubsub`), keyspace events (`keyspace_events`),
 //! invalidations (`tracking`) and `MONITOR` lines (`monitor`). `WATCH` (`watch`) is driven by the
-//! same key changes. `gates` holds events and messages back until their writes are durable.
+//! same key changes. `messages` orders the messages among the events, and `gates` holds both back
+//! until their writes are durable.
 
 pub(crate) mod cluster_pubsub;
 mod gates;
 pub(crate) mod keyspace_events;
+mod messages;
 pub mod monitor;
 pub(crate) mod pubsub;
 pub(crate) mod tables;

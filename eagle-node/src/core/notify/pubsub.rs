@@ -20,7 +20,7 @@ use crate::{
         Core,
         connection::Session,
         moves::pins,
-        notify::tables::{ChannelName, ChannelTable, Subscription},
+        notify::tables::{ChannelName, ChannelTable, MessageReceivers, Subscription},
         rpc::report::SubscriptionKind,
     },
     origin::{ConnId, CoreId},
@@ -256,53 +256,48 @@ impl Core {
         all
     }
 
-    /// The clients of this core that would get a message, once for each of their subscriptions.
-    pub(super) fn receivers(
-        &self,
-        kind: SubscriptionKind,
-        channel: &[u8],
-    ) -> impl Iterator<Item = ConnId> {
+    /// The clients of this core that would get a message now.
+    pub(super) fn receivers(&self, kind: SubscriptionKind, channel: &[u8]) -> MessageReceivers {
         let tables = &self.ongoing.channels.tables;
-        let patterns = tables[SubscriptionKind::Pattern as usize].iter().filter(move |(it, _)| {
+        let patterns = tables[SubscriptionKind::Pattern as usize].iter().filter(|(pattern, _)| {
             kind != SubscriptionKind::Shard
-                && glob::matches(it, channel, glob::MatchCase::Sensitive)
+                && glob::matches(pattern, channel, glob::MatchCase::Sensitive)
         });
-        let lists = tables[kind as usize].get(channel).into_iter();
-        lists.chain(patterns.map(|(_, clients)| clients)).flatten().copied()
+        MessageReceivers {
+            by_channel: tables[kind as usize].get(channel).cloned().unwrap_or_default(),
+            by_pattern: patterns.map(|(name, clients)| (name.clone(), clients.clone())).collect(),
+        }
     }
 
     pub(super) fn count_receivers(&self, kind: SubscriptionKind, channel: &[u8]) -> u64 {
-        self.receivers(kind, channel).count() as u64
+        self.receivers(kind, channel).clients().count() as u64
     }
 
     /// Sends a message to the subscribers on this core. Returns how many times it was sent.
     /// `shared` is a copy of it, if one exists.
-    pub(crate) fn deliver_message(
+    pub(super) fn deliver_message(
         &mut self,
         kind: SubscriptionKind,
         channel: &[u8],
         message: &[u8],
+        shared: Option<Arc<SharedCopy>>,
+    ) -> u64 {
+        self.deliver_to(&self.receivers(kind, channel), (kind, channel, message), shared)
+    }
+
+    /// The same for these subscribers.
+    pub(super) fn deliver_to(
+        &mut self,
+        receivers: &MessageReceivers,
+        (kind, channel, message): (SubscriptionKind, &[u8], &[u8]),
         mut shared: Option<Arc<SharedCopy>>,
     ) -> u64 {
-        let tables = &self.ongoing.channels.tables;
-        let clients = tables[kind as usize].get(channel).cloned().unwrap_or_default();
-        if kind == SubscriptionKind::Shard {
-            return self.push_to_clients(&clients, &[b"smessage", channel], message, &mut shared);
-        }
-        let matching: Vec<_> = tables[SubscriptionKind::Pattern as usize]
-            .iter()
-            .filter(|(pattern, _)| glob::matches(pattern, channel, glob::MatchCase::Sensitive))
-            .map(|(pattern, clients)| (pattern.clone(), clients.clone()))
-            .collect();
+        let name: &[u8] = if kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut count =
-            self.push_to_clients(&clients, &[b"message", channel], message, &mut shared);
-        for (pattern, clients) in matching {
-            count += self.push_to_clients(
-                &clients,
-                &[b"pmessage", &pattern, channel],
-                message,
-                &mut shared,
-            );
+            self.push_to_clients(&receivers.by_channel, &[name, channel], message, &mut shared);
+        for (pattern, clients) in &receivers.by_pattern {
+            let head = [b"pmessage", &**pattern, channel];
+            count += self.push_to_clients(clients, &head, message, &mut shared);
         }
         count
     }

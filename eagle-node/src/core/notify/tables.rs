@@ -6,7 +6,7 @@ use std::{
 };
 
 use ahash::{AHashMap, AHashSet, RandomState};
-use eagle_resp::OwnedArgs;
+use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     call::DbId,
     keyspace::change::KeyEvent,
@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 use crate::{
     config::NotifyFlags,
     core::rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
+    engine::publication_gates::MessagePlace,
     origin::{ClientId, ConnId, CoreId},
     shared::{
         client_memory::SharedCopy,
@@ -265,15 +266,71 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 /// An event or a message that waits for those with lower numbers.
 #[derive(Debug)]
 pub(super) enum PendingPublication {
-    Event(KeyEvent, DbId, Box<[u8]>),
-    /// The arguments of a `PUBLISH`. Its request gets the number of receivers, unless that was
-    /// counted when it arrived.
-    Message(SubscriptionKind, OwnedArgs, Option<Arc<SharedCopy>>, Option<ReportRequest>),
-    /// One whose write was not acknowledged.
+    Event(GateId, KeyEvent, DbId, Box<[u8]>),
+    Message(Box<PendingMessage>),
+    Run(PendingRun),
+    /// An event whose write was not acknowledged.
     Dropped,
 }
 
-/// The core and the number of the gate that holds a publication. That number is 0 if none does.
+impl PendingPublication {
+    pub(super) fn messages(&mut self) -> &mut [PendingMessage] {
+        match self {
+            Self::Message(message) => std::slice::from_mut(message),
+            Self::Run(run) => &mut run.messages,
+            Self::Event(..) | Self::Dropped => &mut [],
+        }
+    }
+}
+
+/// The messages of a transaction that share a number, as far as they have arrived.
+#[derive(Debug, Default)]
+pub(super) struct PendingRun {
+    pub(super) messages: Vec<PendingMessage>,
+    /// How many there are, once their gate is settled.
+    pub(super) len: Option<u64>,
+    pub(super) is_lost: bool,
+}
+
+/// A `PUBLISH` that waits.
+#[derive(Debug)]
+pub(super) struct PendingMessage {
+    pub(super) kind: SubscriptionKind,
+    pub(super) args: OwnedArgs,
+    pub(super) shared: Option<Arc<SharedCopy>>,
+    /// Gets the number of receivers, unless that was counted when it arrived.
+    pub(super) request: Option<ReportRequest>,
+    /// Set if the subscriptions may have changed since it was published.
+    pub(super) receivers: Option<MessageReceivers>,
+}
+
+impl PendingMessage {
+    pub(super) fn new(
+        kind: SubscriptionKind,
+        args: Args<'_>,
+        shared: Option<Arc<SharedCopy>>,
+        request: Option<ReportRequest>,
+    ) -> Self {
+        Self { kind, args: args.into(), shared, request, receivers: None }
+    }
+}
+
+/// The clients of a core that get a message.
+#[derive(Debug)]
+pub(super) struct MessageReceivers {
+    pub(super) by_channel: SmallVec<ConnId, 2>,
+    pub(super) by_pattern: Vec<(ChannelName, SmallVec<ConnId, 2>)>,
+}
+
+impl MessageReceivers {
+    /// Each client, once for each of its subscriptions.
+    pub(super) fn clients(&self) -> impl Iterator<Item = ConnId> {
+        let by_pattern = self.by_pattern.iter().flat_map(|(_, clients)| clients);
+        self.by_channel.iter().chain(by_pattern).copied()
+    }
+}
+
+/// The core and the number of the gate that holds an event. That number is 0 if none does.
 pub(super) type GateId = (CoreId, u64);
 
 /// A core's state for distributing key changes.
@@ -292,7 +349,7 @@ pub(crate) struct KeyspaceEvents {
     /// How many events and messages this core has delivered, which is the number of the next.
     pub(super) delivered: u64,
     /// That one and the later ones, as far as they have arrived.
-    pub(super) pending: VecDeque<Option<(GateId, PendingPublication)>>,
+    pub(super) pending: VecDeque<Option<PendingPublication>>,
     /// The bytes of the messages that have had to wait, since none was pending.
     pub(super) waiting_bytes: usize,
     /// The last gate that each core has settled.
@@ -306,16 +363,36 @@ pub(crate) struct KeyspaceEvents {
 }
 
 impl KeyspaceEvents {
-    /// Keeps an event or a message until it is the next.
-    pub(super) fn add_pending(
-        &mut self,
-        number: u64,
-        gate: GateId,
-        publication: PendingPublication,
-    ) {
+    /// Where the publication with this number waits until it is the next.
+    pub(super) fn entry(&mut self, number: u64) -> &mut Option<PendingPublication> {
         let at = number.checked_sub(self.delivered).expect("each number arrives once") as usize;
         self.pending.resize_with(self.pending.len().max(at + 1), || None);
-        self.pending[at] = Some((gate, publication));
+        &mut self.pending[at]
+    }
+
+    /// The messages of a transaction with this number.
+    pub(super) fn run(&mut self, number: u64) -> &mut PendingRun {
+        match self.entry(number).get_or_insert_with(|| PendingPublication::Run(<_>::default())) {
+            PendingPublication::Run(run) => run,
+            other => unreachable!("the number of a transaction's messages has {other:?}"),
+        }
+    }
+
+    pub(super) fn add_message(&mut self, place: MessagePlace, message: PendingMessage) {
+        if place.is_in_run {
+            self.run(place.number).messages.push(message);
+        } else {
+            *self.entry(place.number) = Some(PendingPublication::Message(message.into()));
+        }
+    }
+
+    /// Counts a message as delivered if it need not wait, and returns whether it did.
+    pub(super) fn advance_to(&mut self, place: MessagePlace) -> bool {
+        let is_next = !place.is_in_run && place.number == self.delivered;
+        if is_next {
+            self.advance();
+        }
+        is_next
     }
 
     /// Records that the gates of a core are settled up to this one.
@@ -327,14 +404,19 @@ impl KeyspaceEvents {
     /// Counts the next one as delivered, and returns it if it was pending.
     pub(super) fn advance(&mut self) -> Option<PendingPublication> {
         self.delivered += 1;
-        self.pending.pop_front().flatten().map(|(_, publication)| publication)
+        self.pending.pop_front().flatten()
     }
 
     /// Whether the next one has arrived, and may be delivered.
     #[inline]
     pub(crate) fn has_due(&self) -> bool {
-        let Some(Some(((core, gate), _))) = self.pending.front() else { return false };
-        *gate <= self.settled.get(core.index()).copied().unwrap_or(0)
+        self.pending.front().and_then(Option::as_ref).is_some_and(|next| match next {
+            PendingPublication::Event((core, gate), ..) => {
+                *gate <= self.settled.get(core.index()).copied().unwrap_or(0)
+            }
+            PendingPublication::Run(run) => run.len == Some(run.messages.len() as u64),
+            PendingPublication::Message(_) | PendingPublication::Dropped => true,
+        })
     }
 
     /// Whether any has arrived that is not delivered yet.

@@ -21,7 +21,7 @@ use eagle_shard::{
     call::RunningCommand,
     compact_sort::CompactSort,
     memory::reservation::MemoryReservation,
-    spec::{ChannelArgs, CommandFlags, CommandRoute, CommandSpec, IndexAccess, ReplyMerge},
+    spec::{CommandFlags, CommandRoute, CommandSpec, IndexAccess, ReplyMerge},
 };
 use slab::Slab;
 
@@ -40,7 +40,7 @@ use crate::{
         rpc::{
             merge::{merge_parts, merge_pieces},
             message::RequestOutcome,
-            report::{CoreReport, ReportPayload},
+            report::{CoreReport, ReportPayload, SubscriptionKind},
         },
         search::SearchFanOut,
         transaction::coordinator::{TransactionState, all_shards::merge_scan_parts},
@@ -318,28 +318,36 @@ impl Core {
         session: &mut Session,
         context: &RequestContext<'_>,
         cores: &[CoreId],
+        message: Option<SubscriptionKind>,
     ) -> DispatchFlow {
         if !cores.iter().all(|core| self.has_credit(*core, session)) {
             return DispatchFlow::Wait;
         }
         let fan_out = self.begin_fan_out(session, context, FanOutKind::Reports, cores.len(), false);
         session.replies.mark_applied(session.replies.last_request());
-        let (args, is_message) = (context.args, context.meta.spec.channels == ChannelArgs::One);
+        let (args, is_message) = (context.args, message.is_some());
         let is_long = is_message && args[2].len() >= pieces::SHARED_LEN_MIN;
         let published = is_long.then(|| self.shared.client_memory.share(&args[2]));
-        let numbers = is_message.then(|| self.shared.publication_numbers(self.cores).take(cores));
-        let gate = is_message.then(|| self.message_gate(session, cores)).flatten().unwrap_or(0);
+        let places = message.map(|kind| self.place_message(session, (kind, args), cores));
         let mut numbered = std::mem::take(&mut self.ongoing.channels.spare_args);
         for (part, core) in cores.iter().enumerate() {
             let mut context = *context;
-            if let Some(numbers) = &numbers {
-                let number = [numbers[part], gate].map(u64::to_le_bytes);
+            if let (Some(kind), Some(places)) = (message, &places) {
+                // The next command of a transaction may change its subscriptions.
+                if *core == self.id && places[part].is_in_run {
+                    let count = self.publish_at(places[part], kind, args);
+                    let fan_out = &mut self.ongoing.fan_outs[fan_out as usize];
+                    fan_out.merge_arg = count as i64;
+                    fan_out.pending_responses -= 1;
+                    continue;
+                }
+                let number = places[part].encode();
                 numbered.clear();
                 numbered.extend([
                     &args[0],
                     &args[1],
                     if is_long { &[] } else { &args[2] },
-                    number.as_flattened(),
+                    &number,
                 ]);
                 context.args = numbered.as_args();
             }

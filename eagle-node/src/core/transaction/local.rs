@@ -38,6 +38,7 @@ pub(super) fn run(
     }
     if is_finished {
         home.engine.propagate_transaction_end(conn);
+        home.engine.publication_gates.end_transaction(conn);
         if outcome.is_some() {
             home.engine.finish((home.id, conn), &[], false);
         }

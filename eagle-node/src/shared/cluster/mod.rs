@@ -5,6 +5,7 @@
 //! all acknowledged writes. A primary serves only while it has a *lease*, a time-limited grant from
 //! the Raft leader. An election is identified by its config *epoch*.
 
+pub mod broadcast;
 pub mod failover_group;
 pub(crate) mod healing;
 pub mod migration;

@@ -91,6 +91,8 @@ pub struct BusTraffic {
     /// Messages that were dropped because a node did not read them.
     pub dropped: AtomicU64,
     queued: AtomicU64,
+    /// The part of those bytes that waits for the messages of a transaction.
+    blocked: AtomicU64,
 }
 
 /// Whether `bytes` may be queued after `before` bytes. An empty queue accepts a message of any
@@ -101,9 +103,16 @@ pub fn can_enqueue(bytes: u64, before: u64) -> bool {
 }
 
 impl BusTraffic {
-    /// Whether the cluster thread has space for so many more bytes from a core.
-    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
-        can_enqueue(bytes, self.queued.load(Ordering::Acquire))
+    /// Whether the cluster thread has space for so many more bytes from a core. A transaction does
+    /// not wait for blocked messages, because they may be waiting for its end.
+    pub(crate) fn has_space_for(&self, bytes: u64, is_in_transaction: bool) -> bool {
+        let ignored = if is_in_transaction { self.blocked.load(Ordering::Acquire) } else { 0 };
+        can_enqueue(bytes, self.queued.load(Ordering::Acquire).saturating_sub(ignored))
+    }
+
+    /// Records how many of the queued bytes the thread cannot send yet.
+    pub(crate) fn set_blocked(&self, bytes: u64) {
+        self.blocked.store(bytes, Ordering::Release);
     }
 
     /// Accounts for bytes sent from a core to the cluster thread.
@@ -125,11 +134,11 @@ mod tests {
     fn a_queue_takes_one_long_message_or_many_short_ones() {
         // A longer one than the limit leaves no space until it is consumed.
         let traffic = BusTraffic::default();
-        assert!(traffic.has_space_for(QUEUED_BYTES_MAX * 2));
+        assert!(traffic.has_space_for(QUEUED_BYTES_MAX * 2, false));
         traffic.queue(QUEUED_BYTES_MAX * 2);
-        assert!(!traffic.has_space_for(1));
+        assert!(!traffic.has_space_for(1, false));
         traffic.unqueue(QUEUED_BYTES_MAX * 2);
         traffic.queue(QUEUED_BYTES_MAX - 1);
-        assert!(traffic.has_space_for(1) && !traffic.has_space_for(2));
+        assert!(traffic.has_space_for(1, false) && !traffic.has_space_for(2, false));
     }
 }

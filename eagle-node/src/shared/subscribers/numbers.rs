@@ -13,7 +13,10 @@ use smallvec::SmallVec;
 
 use crate::origin::CoreId;
 
-/// The next number for each core.
+/// Stands for the thread that passes messages on to the other nodes of a cluster.
+pub(crate) const OTHER_NODES: CoreId = CoreId(u16::MAX);
+
+/// The next number for each core, and then that for [`OTHER_NODES`].
 #[derive(Debug)]
 pub(crate) struct PublicationNumbers {
     next: Box<[CachePadded<AtomicU64>]>,
@@ -23,7 +26,7 @@ pub(crate) struct PublicationNumbers {
 
 impl PublicationNumbers {
     pub(crate) fn new(cores: u16) -> Self {
-        Self { next: (0..cores).map(|_| <_>::default()).collect(), several: <_>::default() }
+        Self { next: (0..=cores).map(|_| <_>::default()).collect(), several: <_>::default() }
     }
 
     /// Takes the numbers of one publication on these cores.
@@ -32,7 +35,8 @@ impl PublicationNumbers {
         let _guard =
             (cores.len() > 1).then(|| self.several.lock().expect("a panic ends the process"));
         for core in cores {
-            numbers.push(self.next[core.index()].fetch_add(1, Ordering::AcqRel));
+            let next = &self.next[core.index().min(self.next.len() - 1)];
+            numbers.push(next.fetch_add(1, Ordering::AcqRel));
         }
         numbers
     }

@@ -1,0 +1,151 @@
+//! Gives each published message its place in the [one order](super::keyspace_events), and delivers
+//! it there.
+//!
+//! The messages of a transaction share a number, so that no other comes between them. A receiver
+//! delivers them together, once the transaction's [gate](crate::engine::publication_gates) is
+//! settled. A message gets a new number if it has further receivers, or if keyspace events may
+//! precede it.
+
+use std::sync::Arc;
+
+use eagle_resp::{Args, pieces::SharedBytes};
+use smallvec::SmallVec;
+
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        moves::pins,
+        notify::tables::{PendingMessage, PendingPublication},
+        rpc::{
+            events::EVENTS_BYTES_MAX,
+            link::ReportRequest,
+            report::{ReportPayload, SubscriptionKind},
+        },
+    },
+    engine::publication_gates::{GateOwner, MessagePlace},
+    origin::CoreId,
+    shared::{client_memory::SharedCopy, subscribers::numbers::OTHER_NODES},
+};
+
+impl Core {
+    /// The places of a session's message on these cores. Also passes it on to the other nodes.
+    pub(crate) fn place_message(
+        &mut self,
+        session: &Session,
+        (kind, args): (SubscriptionKind, Args<'_>),
+        cores: &[CoreId],
+    ) -> SmallVec<MessagePlace, 8> {
+        let mut receivers = SmallVec::<_, 8>::from(cores);
+        let is_broadcast = kind == SubscriptionKind::Channel && self.broadcasts_for(session);
+        receivers.extend(is_broadcast.then_some(OTHER_NODES));
+        if receivers.is_empty() {
+            return SmallVec::new();
+        }
+        if !session.keys_are_locked() {
+            let numbers = self.shared.publication_numbers(self.cores).take(&receivers);
+            if is_broadcast {
+                self.ongoing.cluster_broadcast.add(numbers[cores.len()], args);
+            }
+            return numbers.iter().map(|number| MessagePlace::single(*number)).collect();
+        }
+        let may_join = !self.publishes_command_events();
+        let level = (self.engine.gates_publications())
+            .then(|| self.engine.durability_level(session.options.durability));
+        let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
+        let numbers = self.shared.publication_numbers(self.cores);
+        let places = gate.add_message(&receivers, may_join, || numbers.take(&receivers));
+        if is_broadcast {
+            gate.broadcast.add(places[cores.len()].number, args);
+        }
+        places
+    }
+
+    /// Publishes a message that no other core needs. Returns the number of its receivers.
+    pub(crate) fn publish_locally(
+        &mut self,
+        session: &Session,
+        (kind, args): (SubscriptionKind, Args<'_>),
+        cores: &[CoreId],
+    ) -> u64 {
+        let places = self.place_message(session, (kind, args), cores);
+        if cores.is_empty() { 0 } else { self.publish_at(places[0], kind, args) }
+    }
+
+    /// Publishes the message of a client of this core here. Returns the number of its receivers.
+    pub(crate) fn publish_at(
+        &mut self,
+        place: MessagePlace,
+        kind: SubscriptionKind,
+        args: Args<'_>,
+    ) -> u64 {
+        if self.ongoing.keyspace_events.advance_to(place) {
+            return self.deliver_message(kind, &args[1], &args[2], None);
+        }
+        pins::pin_listeners(self);
+        let message = PendingMessage::new(kind, args, None, None);
+        self.ongoing.keyspace_events.add_message(place, message);
+        self.count_receivers(kind, &args[1])
+    }
+
+    /// Serves this core's part of `PUBLISH`. The fourth argument has its place.
+    pub(crate) fn publish_in_order(
+        &mut self,
+        kind: SubscriptionKind,
+        (args, shared): (Args<'_>, Option<Arc<SharedCopy>>),
+        request: ReportRequest,
+    ) {
+        let place = MessagePlace::decode(&args[3]);
+        let message = shared.as_ref().map_or(&args[2], |shared| shared.bytes());
+        // A shared message has taken credit, as if it were in the request.
+        let request_bytes = request.request_bytes + message.len() - args[2].len();
+        let request = ReportRequest { request_bytes, ..request };
+        let events = &mut self.ongoing.keyspace_events;
+        if events.advance_to(place) {
+            let count = self.deliver_message(kind, &args[1], message, shared.clone());
+            return self.send_report(request, ReportPayload::Counts(vec![count]));
+        }
+        // A transaction cannot end without the count. Other requests return their credit, which
+        // reads need too, until that would let the waiting messages grow without bounds.
+        events.waiting_bytes += request_bytes + size_of::<PendingMessage>();
+        let is_answered = place.is_in_run || events.waiting_bytes <= EVENTS_BYTES_MAX;
+        let mut request = Some(request);
+        if let Some(request) = request.take_if(|_| is_answered) {
+            pins::pin_listeners(self);
+            let count = self.count_receivers(kind, &args[1]);
+            self.send_report(request, ReportPayload::Counts(vec![count]));
+        }
+        let message = PendingMessage::new(kind, args, shared, request);
+        self.ongoing.keyspace_events.add_message(place, message);
+    }
+
+    /// Delivers a message that has waited. The write of a lost one may or may not survive, so its
+    /// receivers are closed instead.
+    pub(super) fn publish_pending(&mut self, pending: PendingMessage, is_lost: bool) {
+        let PendingMessage { kind, args, shared, request, receivers } = pending;
+        let (channel, own) = (&args.as_args()[1], &args.as_args()[2]);
+        let receivers = receivers.unwrap_or_else(|| self.receivers(kind, channel));
+        if is_lost {
+            return receivers.clients().for_each(|conn| self.kill_client(conn, false));
+        }
+        let message = shared.as_ref().map_or(own, |shared| shared.bytes());
+        let count = self.deliver_to(&receivers, (kind, channel, message), shared.clone());
+        if let Some(request) = request {
+            self.send_report(request, ReportPayload::Counts(vec![count]));
+        }
+    }
+
+    /// Records who gets the waiting messages, before a transaction changes its subscriptions. Other
+    /// commands wait for those messages, but its own wait for its end.
+    pub(crate) fn record_receivers(&mut self, session: &Session) {
+        if !session.keys_are_locked() {
+            return;
+        }
+        let mut pending = std::mem::take(&mut self.ongoing.keyspace_events.pending);
+        for message in pending.iter_mut().flatten().flat_map(PendingPublication::messages) {
+            let (kind, channel) = (message.kind, &message.args.as_args()[1]);
+            message.receivers.get_or_insert_with(|| self.receivers(kind, channel));
+        }
+        self.ongoing.keyspace_events.pending = pending;
+    }
+}

@@ -1,0 +1,116 @@
+//! Published messages on their way from the cores to the cluster thread, which restores their
+//! [order](crate::shared::subscribers::numbers) for the other nodes.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use eagle_resp::{Args, encode_into};
+
+/// Messages are added to a frame until it has this size.
+const FRAME_BYTES: usize = 64 << 10;
+
+/// Encoded messages with consecutive numbers. Several may have the same.
+#[derive(Debug)]
+struct BroadcastPart {
+    numbers: Range<u64>,
+    commands: Vec<u8>,
+}
+
+/// Some messages of one core.
+#[derive(Debug, Default)]
+pub struct BroadcastBatch {
+    parts: Vec<BroadcastPart>,
+    bytes_len: u64,
+}
+
+impl BroadcastBatch {
+    /// Adds a `PUBLISH`. Those with the same number must follow each other.
+    pub(crate) fn add(&mut self, number: u64, args: Args<'_>) {
+        let continues =
+            |it: &BroadcastPart| (it.numbers.end - 1..=it.numbers.end).contains(&number);
+        if !self.parts.last().is_some_and(continues) {
+            self.parts.push(BroadcastPart { numbers: number..number, commands: Vec::new() });
+        }
+        let part = self.parts.last_mut().expect("it has one");
+        let before = part.commands.len();
+        encode_into(&mut part.commands, [b"PUBLISH", &args[1], &args[2]]);
+        part.numbers.end = number + 1;
+        self.bytes_len += (part.commands.len() - before) as u64;
+    }
+
+    /// Adds the messages of a transaction.
+    pub(crate) fn append(&mut self, other: Self) {
+        self.parts.extend(other.parts);
+        self.bytes_len += other.bytes_len;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    pub(crate) fn bytes_len(&self) -> u64 {
+        self.bytes_len
+    }
+}
+
+/// The messages that the cluster thread has not sent yet.
+#[derive(Debug, Default)]
+pub(crate) struct BroadcastOrder {
+    /// By their first numbers.
+    parts: BTreeMap<u64, BroadcastPart>,
+    next: u64,
+    bytes_len: u64,
+}
+
+impl BroadcastOrder {
+    pub(crate) fn add(&mut self, batch: BroadcastBatch) {
+        self.parts.extend(batch.parts.into_iter().map(|part| (part.numbers.start, part)));
+        self.bytes_len += batch.bytes_len;
+    }
+
+    /// The commands of the next frame, if the next message has arrived.
+    pub(crate) fn take_due(&mut self) -> Option<Vec<u8>> {
+        let BroadcastPart { mut numbers, mut commands } = self.parts.remove(&self.next)?;
+        while commands.len() < FRAME_BYTES
+            && let Some(part) = self.parts.remove(&numbers.end)
+        {
+            commands.extend(part.commands);
+            numbers.end = part.numbers.end;
+        }
+        self.next = numbers.end;
+        self.bytes_len -= commands.len() as u64;
+        Some(commands)
+    }
+
+    pub(crate) fn bytes_len(&self) -> u64 {
+        self.bytes_len
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use eagle_resp::OwnedArgs;
+
+    use super::*;
+
+    fn batch(messages: &[(u64, &str)]) -> BroadcastBatch {
+        let mut batch = BroadcastBatch::default();
+        for (number, text) in messages {
+            let args = OwnedArgs::from_iter(["publish", "c", text].map(str::as_bytes));
+            batch.add(*number, args.as_args());
+        }
+        batch
+    }
+
+    #[test]
+    fn messages_leave_by_their_numbers() {
+        // Two cores have published while a transaction with number 0 waited for its sync.
+        let mut order = BroadcastOrder::default();
+        order.add(batch(&[(2, "d"), (3, "e"), (6, "h")]));
+        order.add(batch(&[(1, "c"), (4, "f")]));
+        assert_eq!(order.take_due(), None);
+        order.add(batch(&[(0, "a"), (0, "b")]));
+        let expected = batch(&["a", "b", "c", "d", "e", "f"].map(|text| (0, text)));
+        assert_eq!(order.take_due().as_ref(), Some(&expected.parts[0].commands));
+        assert_eq!((order.take_due(), order.bytes_len()), (None, batch(&[(6, "h")]).bytes_len()));
+    }
+}
