@@ -67,12 +67,30 @@ pub enum PeerAddr {
     },
     /// An internal thread that loads data, replicates another server or migrates keys.
     Internal {
-        /// It acts for a command that holds its keys' locks, so it does not wait for them.
-        holds_locks: bool,
+        /// What sets it apart.
+        role: InternalRole,
     },
 }
 
+/// The kind of an internal session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InternalRole {
+    /// Any other.
+    Plain,
+    /// It acts for a command that holds its keys' locks, so it does not wait for them.
+    LockHolder,
+    /// It applies the data of the server that the failover group follows.
+    SourceLink,
+}
+
 impl PeerAddr {
+    /// An internal thread without a special role.
+    pub const INTERNAL: Self = Self::Internal { role: InternalRole::Plain };
+    /// See [`InternalRole::LockHolder`].
+    pub const LOCK_HOLDER: Self = Self::Internal { role: InternalRole::LockHolder };
+    /// See [`InternalRole::SourceLink`].
+    pub const SOURCE_LINK: Self = Self::Internal { role: InternalRole::SourceLink };
+
     /// Whether it is on this host: a Unix socket or the loopback interface.
     #[must_use]
     pub fn is_local(&self) -> bool {

@@ -153,6 +153,7 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
             "silence_s": link.and_then(|link| silence_s(view, link)),
         })
     };
+    let warnings = [topology.placement_warnings(&raft.voters), topology.setting_warnings()];
     Some(json!({
         "failover_group": Some(&view.config.cluster.failover_group).filter(|name| !name.is_empty()),
         "leader": raft.leader.map(|leader| leader.to_string()),
@@ -160,7 +161,7 @@ pub(super) fn health(view: &AdminView) -> Option<Value> {
         "committed": raft.committed,
         "applied": raft.applied,
         "slots_assigned": topology.assigned_slot_count(),
-        "warnings": topology.placement_warnings(&raft.voters),
+        "warnings": warnings.concat(),
         "is_fault_tolerant": cluster.is_fault_tolerant(),
         "nodes": topology.nodes().map(|known| node(known.id)).collect::<Vec<_>>(),
     }))

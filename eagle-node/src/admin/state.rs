@@ -7,7 +7,7 @@ use eagle_shard::slot::SLOT_COUNT;
 use super::{AdminAccess, AdminView};
 use crate::{
     core::metrics::stats::{ClusterAvailability, StatsSnapshot},
-    shared::budget::CoreUsage,
+    shared::{budget::CoreUsage, cluster::MembershipWait, replication::replicas::CopyState},
 };
 
 /// How long a core may be unresponsive before it counts as hung. Far longer than any command that a
@@ -30,19 +30,22 @@ pub(super) enum ReadinessState {
     Syncing,
     /// Serving, but rejecting some writes.
     RefusingWrites,
+    /// Serving, but its cluster may not survive the loss of another node yet.
+    Joining,
     /// Serving all commands.
     Ready,
 }
 
 impl ReadinessState {
     /// All states.
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Starting,
         Self::Loading,
         Self::Draining,
         Self::NotServing,
         Self::Syncing,
         Self::RefusingWrites,
+        Self::Joining,
         Self::Ready,
     ];
 
@@ -55,6 +58,7 @@ impl ReadinessState {
             Self::NotServing => "not_serving",
             Self::Syncing => "syncing",
             Self::RefusingWrites => "refusing_writes",
+            Self::Joining => "joining",
             Self::Ready => "ready",
         }
     }
@@ -104,10 +108,33 @@ pub(super) fn state(
     if cluster == ClusterAvailability::ReadOnly {
         rejections.push(cluster_down_reason(view));
     }
-    (
-        if rejections.is_empty() { ReadinessState::Ready } else { ReadinessState::RefusingWrites },
-        rejections,
-    )
+    if !rejections.is_empty() {
+        return (ReadinessState::RefusingWrites, rejections);
+    }
+    match joining_reason(view) {
+        Some(reason) => (ReadinessState::Joining, vec![reason.to_owned()]),
+        None => (ReadinessState::Ready, Vec::new()),
+    }
+}
+
+/// Why the operator must not stop the next node yet, although this one serves.
+fn joining_reason(view: &AdminView) -> Option<&'static str> {
+    let cluster = view.shared.cluster.view()?;
+    let (voters, config) = (&cluster.raft.voters, &view.config.cluster);
+    // The leader waits for a silent voter. The many learners of a cluster must stay ready
+    // meanwhile.
+    let up =
+        voters.iter().filter(|it| cluster.links.get(it).is_some_and(|link| link.is_up)).count();
+    let replaces_voter = config.is_failover_group()
+        && !config.is_async
+        && !voters.contains(&cluster.me)
+        && voters.len() >= 3
+        && up <= voters.len() / 2 + 1;
+    Some(match cluster.raft.membership_wait.or(replaces_voter.then_some(MembershipWait::Vote))? {
+        MembershipWait::Announcement => "the leader does not have this node's announcement yet",
+        MembershipWait::Predecessor => "the lost node that had this address is still a member",
+        MembershipWait::Vote => "this node does not vote yet",
+    })
 }
 
 /// Why a load balancer must not send the primary's clients here. Empty if it may. A primary that
@@ -117,7 +144,10 @@ pub(super) fn reasons_against_primary(
     access: AdminAccess,
 ) -> Vec<String> {
     let (state, reasons) = state(view, access);
-    let is_serving = matches!(state, ReadinessState::Ready | ReadinessState::RefusingWrites);
+    let is_serving = matches!(
+        state,
+        ReadinessState::Ready | ReadinessState::Joining | ReadinessState::RefusingWrites
+    );
     let Some(view) = view.filter(|_| is_serving) else { return reasons };
     let role = role(view);
     if role != "primary" {
@@ -149,7 +179,7 @@ pub(super) fn role(view: &AdminView) -> &'static str {
 /// this node in order to form or to reach a majority. A replica may need a full sync first.
 pub(super) fn is_waiting_for_cluster(view: &AdminView) -> bool {
     let (state, _) = state(Some(view), AdminAccess::NoLogin);
-    matches!(state, ReadinessState::NotServing | ReadinessState::Syncing)
+    matches!(state, ReadinessState::NotServing | ReadinessState::Syncing | ReadinessState::Joining)
         && view.shared.heartbeat.stuck_cores().is_empty()
 }
 
@@ -229,6 +259,13 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
              more replicas, or check their links",
             replica.min_replicas
         ));
+    }
+    if replica.primary.is_empty() && view.shared.replicas.copy_state() == CopyState::Refusing {
+        reasons.push(
+            "no replica is in sync, so only one disk would have a write. Repair a replica, or set \
+             'allow-single-copy yes'"
+                .to_owned(),
+        );
     }
     let (budget, limit) = (&view.shared.budget, view.config.maxmemory);
     let lacks_memory = view

@@ -177,7 +177,7 @@ impl ServerConnection {
     /// Wraps a *loopback* connection: an in-process socket pair to a core of this node. It has no
     /// timeout.
     pub(crate) fn loopback(stream: UnixStream) -> Self {
-        Self::new(OwnedFd::from(stream).into(), PeerAddr::Internal { holds_locks: false })
+        Self::new(OwnedFd::from(stream).into(), PeerAddr::INTERNAL)
     }
 
     /// Makes [`Self::read`] fail once this flag is set.

@@ -5,6 +5,7 @@ use std::{
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
     sync::{
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
         mpsc::{self, Receiver, Sender},
     },
@@ -13,7 +14,11 @@ use std::{
 use rustls::ServerConnection;
 use socket2::SockRef;
 
-use crate::{acl::login::CertificateNames, origin::PeerAddr, topology::NodeId};
+use crate::{
+    acl::login::CertificateNames,
+    origin::{InternalRole, PeerAddr},
+    topology::NodeId,
+};
 
 /// A core's queue of new loopback connections.
 pub type LoopbackListener = Receiver<LoopbackConnection>;
@@ -55,8 +60,10 @@ pub struct LoopbackListeners {
     /// Counts the adopted clients, which go to the cores in turn.
     adopted_clients: AtomicUsize,
     /// Wakes all cores.
-    wake_cores: Box<dyn Fn() + Send + Sync>,
-    is_closed: AtomicBool,
+    wake_cores: Arc<dyn Fn() + Send + Sync>,
+    is_closed: Arc<AtomicBool>,
+    /// That of the sessions which [`Self::connect`] opens.
+    role: InternalRole,
 }
 
 impl LoopbackListeners {
@@ -67,8 +74,20 @@ impl LoopbackListeners {
         wake_cores: Box<dyn Fn() + Send + Sync>,
     ) -> (Self, Vec<LoopbackListener>) {
         let (cores, listeners) = (0..cores).map(|_| mpsc::channel()).unzip();
-        let (adopted_clients, is_closed) = (AtomicUsize::new(0), AtomicBool::new(false));
-        (Self { cores, adopted_clients, wake_cores, is_closed }, listeners)
+        let (adopted_clients, is_closed) = (AtomicUsize::new(0), Arc::default());
+        let (wake_cores, role) = (wake_cores.into(), InternalRole::Plain);
+        (Self { cores, adopted_clients, wake_cores, is_closed, role }, listeners)
+    }
+
+    /// The same listeners for the link to a group's source.
+    pub(crate) fn for_source_link(&self) -> Self {
+        Self {
+            cores: self.cores.clone(),
+            adopted_clients: AtomicUsize::new(0),
+            wake_cores: Arc::clone(&self.wake_cores),
+            is_closed: Arc::clone(&self.is_closed),
+            role: InternalRole::SourceLink,
+        }
     }
 
     /// The number of cores.
@@ -87,7 +106,7 @@ impl LoopbackListeners {
     /// # Errors
     /// The system is out of sockets, or the node is shutting down.
     pub fn connect(&self, core: usize) -> io::Result<UnixStream> {
-        self.connect_with(core, false)
+        self.connect_with(core, self.role)
     }
 
     /// Connects to a core on behalf of a command that has locked its keys and is waiting for this
@@ -96,12 +115,12 @@ impl LoopbackListeners {
     /// # Errors
     /// As [`Self::connect`].
     pub fn connect_holding_locks(&self, core: usize) -> io::Result<UnixStream> {
-        self.connect_with(core, true)
+        self.connect_with(core, InternalRole::LockHolder)
     }
 
-    fn connect_with(&self, core: usize, holds_locks: bool) -> io::Result<UnixStream> {
+    fn connect_with(&self, core: usize, role: InternalRole) -> io::Result<UnixStream> {
         let (client_end, core_end) = UnixStream::pair()?;
-        let (socket, peer) = (core_end.into(), PeerAddr::Internal { holds_locks });
+        let (socket, peer) = (core_end.into(), PeerAddr::Internal { role });
         self.send(core, LoopbackConnection::new(socket, peer, AdoptedTls::None))?;
         Ok(client_end)
     }

@@ -16,6 +16,7 @@
 //! acknowledged writes may be lost. A *lease* is a primary's time-limited right to serve. A *tick*
 //! is 100 ms.
 
+mod announcement;
 mod peers;
 
 use std::{
@@ -215,6 +216,8 @@ pub struct ControlPlane {
     pub(super) formation: GroupFormation,
     pub(super) actions: Vec<ControlAction>,
     last_request_id: u64,
+    /// The Raft term in which its last announcement was applied.
+    announced_term: u64,
 }
 
 /// Bootstraps a new node: returns its identity and the log of its single-node cluster.
@@ -311,6 +314,7 @@ impl ControlPlane {
             formation: GroupFormation::default(),
             actions: Vec::new(),
             last_request_id,
+            announced_term: 0,
         })
     }
 
@@ -490,7 +494,10 @@ impl ControlPlane {
                 .iter()
                 .position(|waiting| waiting.proposal.request_id == request);
             if let Some(index) = index {
-                let waiter = self.pending_proposals.remove(index).waiter;
+                let PendingProposal { waiter, proposal, .. } = self.pending_proposals.remove(index);
+                if result.is_ok() && announcement::is_announcement(&proposal.entry) {
+                    self.announced_term = self.raft_member.term();
+                }
                 self.notify_waiter(waiter, result.map_err(ClusterChangeError::Topology));
             }
         }
@@ -559,6 +566,7 @@ impl ControlPlane {
             pool_state,
             group_conflict: self.formation.conflict.clone(),
             is_reopening_slots: false,
+            membership_wait: self.membership_wait(),
         };
         ClusterView { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }
@@ -711,28 +719,14 @@ impl ControlPlane {
         for request in
             self.pending_proposals.iter_mut().filter(|request| request.retry_at <= self.now_tick)
         {
+            // The former owner of a slot needs a moment to delete its keys, before it gets it back.
+            if request.deadline > self.now_tick + PROPOSAL_TIMEOUT_TICKS / 2
+                && self.raft_member.topology().awaits_cleanup(&request.proposal.entry)
+            {
+                continue;
+            }
             request.retry_at = self.now_tick + RETRY_TICKS;
             self.raft_member.propose(&request.proposal);
-        }
-    }
-
-    /// Announces a change of this node's addresses or incarnation to the cluster.
-    pub(super) fn announce_changes(&mut self) {
-        let Some(known) = self.topology().node(self.identity.id) else { return };
-        let Some(entry) = self.announcement_entry(known) else { return };
-        let lacks_host = self.own_node().addresses.host.is_empty() && !self.is_single_node();
-        let is_pending = |request: &PendingProposal| match &request.proposal.entry {
-            TopologyEntry::IfVersion { entry, .. } => {
-                matches!(**entry, TopologyEntry::NodeAddress { .. })
-            }
-            entry => matches!(entry, TopologyEntry::NodeAddress { .. }),
-        };
-        if !lacks_host
-            && self.raft_member.leader().is_some()
-            && !self.pending_proposals.iter().any(is_pending)
-        {
-            let proposal = self.new_proposal(entry);
-            self.submit_proposal(ProposalWaiter::Nobody, proposal);
         }
     }
 

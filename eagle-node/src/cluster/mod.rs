@@ -35,6 +35,7 @@ mod raft;
 mod recovery;
 mod replacement;
 pub(crate) mod restored;
+mod settings;
 pub(crate) mod sharing;
 pub(crate) mod upgrade;
 

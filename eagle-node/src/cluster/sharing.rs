@@ -23,9 +23,9 @@ use eagle_resp::OwnedArgs;
 use super::{ClusterChangeError, driver::ClusterHandle};
 use crate::{
     acl::{Acl, AclUser, DEFAULT_USER, SetUserError},
-    config::{Config, set::ConfigSetError, users},
+    config::{Config, group::is_of_group, set::ConfigSetError, users},
     core::{
-        jobs::{ClusterChange, NodeRequests, SharedChange},
+        jobs::{ClusterChange, ConfigSetArgs, NodeRequests, SharedChange},
         users::CONFIRMATION_WAIT_US,
     },
     shared::{SharedState, cluster::ClusterView},
@@ -77,6 +77,9 @@ pub(crate) fn share(
 ) -> Result<i64, SharingError> {
     /// Changes of users from one node would only make each other retry.
     static USERS: Mutex<()> = Mutex::new(());
+    if let SharedChange::SetDirectives(args) = change {
+        return share_directives(shared, cluster, args);
+    }
     let is_script = matches!(change, SharedChange::LoadScript(_) | SharedChange::FlushScripts);
     let guard = (!is_script).then(|| USERS.lock().unwrap_or_else(PoisonError::into_inner));
     let outdated = TopologyError::Outdated.to_string();
@@ -108,6 +111,30 @@ pub(crate) fn share(
         return if has_waited || is_script { Ok(deleted) } else { Err(SharingError::Unconfirmed) };
     }
     Err(SharingError::Proposal(TopologyError::Outdated.into()))
+}
+
+/// Changes the group's directives of a `CONFIG SET` on all nodes, and then its others on this one.
+fn share_directives(
+    shared: &SharedState,
+    cluster: &ClusterHandle,
+    args: &ConfigSetArgs,
+) -> Result<i64, SharingError> {
+    let (config, pairs) = (shared.config().1, args.pairs());
+    let changed = config.with_changes(&pairs, args.is_local).map_err(SharingError::Directive)?;
+    let (values, configured) = (changed.named_group_values(&pairs), changed.launch.configured);
+    let entry = TopologyEntry::SetDirectives { values, configured };
+    cluster.submit_change(ClusterChange::Propose(entry)).map_err(SharingError::Proposal)?;
+    let mut own = args.only(|name| !is_of_group(name));
+    if Config::needs_runtime(&pairs) {
+        // The main thread has applied the others.
+        [own, _] = own.split_password();
+    }
+    if config.shared_password(&pairs).is_some() {
+        return share(shared, cluster, &SharedChange::SetPassword(own));
+    }
+    shared.change_config(|config| own.apply_to(config)).map_err(SharingError::Directive)?;
+    wait_for_other_nodes(shared, cluster, true);
+    Ok(0)
 }
 
 /// Waits until the node has each change of the users that was acknowledged by this monotonic time.
@@ -169,6 +196,7 @@ fn entry_for(
             let password = changed.map_err(SharingError::Directive)?.requirepass;
             (config.acl.with_password(&password.0).into(), [DEFAULT_USER.to_vec()].into())
         }
+        SharedChange::SetDirectives(_) => unreachable!("they change no user"),
         SharedChange::LoadUsers => {
             let acl = users::load(config).map_err(SharingError::File)?.acl;
             let names = acl.users().chain(config.acl.users()).map(|user| user.name().to_vec());
@@ -188,11 +216,11 @@ fn entry_for(
 
 /// Waits until the reachable nodes know this node's topology, so that a client can use its change
 /// there at once. A node that takes longer still has it before it is elected. Returns false if a
-/// shutdown has ended the wait.
-fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script: bool) -> bool {
+/// shutdown has ended the wait. One that `is_brief` revokes nothing, so it waits for no lease.
+fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_brief: bool) -> bool {
     let Some(view) = shared.cluster.view() else { return true };
     // A node that has just returned may serve before the view shows its link as up.
-    let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_script);
+    let reachable = view.links.iter().filter(|(_, link)| link.is_up || !is_brief);
     let (version, start) = (view.topology.version(), Instant::now());
     let mut nodes = Vec::from_iter(reachable.map(|(node, _)| *node));
     let own_timeout_ms = shared.config().1.failover_timeout_ms();
@@ -209,7 +237,7 @@ fn wait_for_other_nodes(shared: &SharedState, cluster: &ClusterHandle, is_script
             let lease_ms = if view.topology.may_serve_keys(*node) { timeout_ms } else { 0 };
             start.elapsed() < Duration::from_millis(lease_ms.max(PROPAGATION_TIMEOUT_MS))
         });
-        if nodes.is_empty() || is_script {
+        if nodes.is_empty() || is_brief {
             return true;
         }
         thread::sleep(Duration::from_millis(PROPAGATION_TIMEOUT_MS / 10));

@@ -169,7 +169,6 @@ fn confirm_subscription(
 
 fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
     users::start_feed(core, call);
-    core.record_receivers(call.session);
     for name in call.args.from(1) {
         core.subscribe(call.session, subscription_kind, name);
         confirm_subscription(call, subscription_kind, Some(name));
@@ -177,7 +176,6 @@ fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: Su
 }
 
 fn unsubscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
-    core.record_receivers(call.session);
     for name in call.args.from(1) {
         core.unsubscribe(call.session, subscription_kind, name);
         confirm_subscription(call, subscription_kind, Some(name));
@@ -340,7 +338,8 @@ fn merge_counts(
 /// Replies to PING from a subscribed RESP2 client, which could not otherwise distinguish the reply
 /// from a message.
 pub(super) fn write_subscriber_pong(call: &mut NodeCall<'_>) -> bool {
-    let is_subscribed = call.session.is_subscriber() && call.session.protocol == Protocol::Resp2;
+    let is_subscribed =
+        call.session.is_subscriber() && call.session.client_protocol() == Protocol::Resp2;
     if is_subscribed {
         call.reply.array(2);
         call.reply.bulk(b"pong");

@@ -7,6 +7,7 @@ use crate::{
     config::{
         Config, TIERING_NEEDS_FILE,
         format::DirectiveError,
+        group::is_of_group,
         loadmodule::directive_value,
         set::{ConfigSetError, SetFailure},
         table::{self, ConfigField},
@@ -95,6 +96,11 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         is_local: call.session.peer.is_local(),
         author: ChangeAuthor::of(call),
     };
+    if pairs.iter().any(|(name, _)| is_of_group(name))
+        && core.shared().cluster.view().is_some_and(|view| view.changes_settings(core.config()))
+    {
+        return Ok(super::acl::share(SharedChange::SetDirectives(configure)));
+    }
     if core.config().shared_password(&pairs).is_some() {
         return Ok(super::acl::share(SharedChange::SetPassword(configure)));
     }

@@ -553,6 +553,23 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "patches_folded", metrics.shard.merged_patches);
 }
 
+/// The progress of a group's primary with the server that it follows.
+fn source_lines(node: &InfoContext<'_>, text: &mut String) {
+    let (link, loading) = (node.shared.primary_link.status(), &node.shared.source_loading);
+    let (state, done, total) = match loading.bytes() {
+        _ if link.is_up => ("streaming", 0, 0),
+        bytes if loading.is_loading() => ("loading", bytes.bytes_done, bytes.bytes_total),
+        _ if link.is_syncing => ("receiving", link.sync_bytes, link.sync_total_bytes),
+        _ => ("connecting", 0, 0),
+    };
+    write_field(text, "eagle_source", node.config.replica.source.replace(' ', ":"));
+    write_field(text, "eagle_source_state", state);
+    write_field(text, "eagle_source_done_bytes", done);
+    write_field(text, "eagle_source_total_bytes", total);
+    write_field(text, "eagle_source_offset", link.applied_offset);
+    write_field(text, "eagle_source_last_error", if link.is_up { "" } else { &link.down_reason });
+}
+
 fn replication(node: &InfoContext<'_>, text: &mut String) {
     let primary = node.shared.reported_primary(node.config, node.shared.cluster.group_service());
     match primary.split_once(' ') {
@@ -577,6 +594,9 @@ fn replication(node: &InfoContext<'_>, text: &mut String) {
     }
     if node.config.cluster.has_control_plane() && primary.is_empty() {
         write_field(text, "eagle_replicas_in_sync", node.shared.replicas.in_sync_count());
+    }
+    if node.config.follows_source() {
+        source_lines(node, text);
     }
     write_field(text, "master_failover_state", node.shared.primary_link.failover.get().name());
     let replication_id = node.shared.replication_id.get();

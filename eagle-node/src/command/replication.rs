@@ -13,6 +13,7 @@ use eagle_shard::{
 };
 
 use crate::{
+    config::Config,
     core::{
         Core,
         call::{NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core},
@@ -40,34 +41,68 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
 ];
 
 fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
-    if core.config().cluster.is_failover_group() {
-        return Err(Error::Message(
-            "ERR REPLICAOF not allowed in a failover group, which elects its primary. Send \
-             FAILOVER to the primary to change it.",
-        ));
-    }
     if core.shared().primary_link.failover.is_active() {
         return Err(Error::Message("ERR REPLICAOF not allowed while failing over."));
     }
     // In a transaction the job does not wait for the change, which may need the locked keys.
     let is_deferred = call.session.holds_transaction_locks();
-    let (host, port) = (&call.args[1], &call.args[2]);
-    if is_keyword(host, "NO") && is_keyword(port, "ONE") {
-        let task = JobTask::ReplicaOf { primary: String::new(), is_deferred };
-        return Ok(StartOutcome::BackgroundJob(task));
+    let (config, host, port) = (core.config(), &call.args[1], &call.args[2]);
+    if is_keyword(host, "TAKE") && is_keyword(port, "OVER") {
+        return take_over(config, is_deferred);
     }
-    let port =
-        number::parse_i64(port).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
-    let primary_address =
-        std::str::from_utf8(host).ok().zip(port).map(|(host, port)| format!("{host} {port}"));
-    let primary_address = primary_address.ok_or(Error::Message("ERR Invalid master port"))?;
-    if core.config().replica.primary == primary_address
+    let primary_address = if is_keyword(host, "NO") && is_keyword(port, "ONE") {
+        String::new()
+    } else {
+        let port = number::parse_u64(port).filter(|port| (1..=u16::MAX.into()).contains(port));
+        let address = std::str::from_utf8(host).ok().zip(port);
+        let (host, port) = address.ok_or(Error::Message("ERR Invalid master port"))?;
+        format!("{host} {port}")
+    };
+    if config.cluster.is_failover_group() {
+        return follow(core, primary_address, is_deferred);
+    }
+    if !primary_address.is_empty()
+        && core.config().replica.primary == primary_address
         && !core.shared().primary_link.is_backing_off()
     {
         call.reply.simple("OK Already connected to specified master");
         return Ok(StartOutcome::Replied);
     }
     Ok(StartOutcome::BackgroundJob(JobTask::ReplicaOf { primary: primary_address, is_deferred }))
+}
+
+/// `REPLICAOF` in a failover group, which then follows that server, or none.
+fn follow(core: &Core, source: String, has_locks: bool) -> Result<StartOutcome, Error> {
+    let config = core.config();
+    let is_following = !config.replica.source.is_empty();
+    if !core.shared().cluster.view().is_some_and(|view| view.changes_settings(config))
+        || source.is_empty() && !is_following
+        || has_locks
+    {
+        return Err(Error::Message(
+            "ERR REPLICAOF not allowed in a failover group, which elects its primary. Send \
+             FAILOVER to the primary to change it. Only the primary of a finalized group can \
+             follow another server.",
+        ));
+    }
+    if is_following && !source.is_empty() {
+        return Err(Error::Message("ERR The group follows a server. Send REPLICAOF NO ONE first"));
+    }
+    Ok(StartOutcome::BackgroundJob(JobTask::Follow(source)))
+}
+
+fn take_over(config: &Config, has_locks: bool) -> Result<StartOutcome, Error> {
+    let is_copy = match config.cluster.is_failover_group() {
+        true => config.follows_source(),
+        false => !config.replica.primary.is_empty(),
+    };
+    match (is_copy, has_locks) {
+        (true, false) => Ok(StartOutcome::BackgroundJob(JobTask::TakeOver)),
+        (true, true) => Err(Error::Message("ERR A takeover cannot be part of a transaction")),
+        (false, _) => Err(Error::Message(
+            "ERR Only a replica can take over, or the primary of a group that follows a server",
+        )),
+    }
 }
 
 fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {

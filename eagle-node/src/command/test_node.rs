@@ -132,12 +132,12 @@ impl TestNode {
 
     /// Connects as one of the node's own threads.
     pub(super) fn connect_internal(&mut self, core: usize) -> TestClient {
-        self.accept(core, PeerAddr::Internal { holds_locks: false })
+        self.accept(core, PeerAddr::INTERNAL)
     }
 
     /// Connects as a node thread that works for a command which has locked its keys.
     pub(super) fn connect_lock_holder(&mut self, core: usize) -> TestClient {
-        self.accept(core, PeerAddr::Internal { holds_locks: true })
+        self.accept(core, PeerAddr::LOCK_HOLDER)
     }
 
     fn accept(&mut self, core: usize, peer: PeerAddr) -> TestClient {

@@ -102,6 +102,11 @@ impl Config {
         // `CONFIG REWRITE` cannot change a `replicaof` that comes from a flag, a variable or
         // standard input.
         config.replica.is_set_outside_file = !sources.get("replicaof").is_none_or(is_in_file);
+        if config.cluster.is_failover_group() {
+            config.launch.configured = config.requested_group_values();
+            let outside = sources.iter().filter(|(_, it)| !is_in_file(it) && !it.is_default());
+            config.launch.set_outside_file = outside.map(|(name, _)| name.to_string()).collect();
+        }
         config.declines_persistence = config.appendonly == Some(false)
             && sources.contains_key("save")
             && config.save.is_empty();

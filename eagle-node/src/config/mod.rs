@@ -23,6 +23,7 @@ pub mod file;
 pub mod file_modes;
 pub mod format;
 pub mod grammar;
+pub(crate) mod group;
 pub mod hints;
 pub mod loadmodule;
 pub mod logins;
@@ -368,7 +369,7 @@ impl Config {
     /// Whether expired keys are retained, because another server decides when they expire.
     #[must_use]
     pub fn keeps_expired_keys(&self) -> bool {
-        self.is_import_mode || !self.replica.primary.is_empty()
+        self.is_import_mode || !self.replica.primary.is_empty() || self.follows_source()
     }
 
     /// The default channel permissions of new users and selectors.

@@ -1,5 +1,7 @@
 //! Structured and enumerated setting types.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use std::fmt;
 
 use eagle_shard::{EvictPolicy, EvictionOrder};
@@ -25,6 +27,8 @@ pub struct ReplicaSettings {
     pub is_announced: bool,
     /// Sentinel promotes the replica with the lowest value, but none with 0.
     pub priority: u32,
+    /// The server that its failover group follows, or empty. It is no directive.
+    pub source: String,
     /// The password for the primary, empty for none.
     pub password: String,
     /// The user for the primary, empty for the default user.
@@ -118,6 +122,10 @@ pub struct LaunchSettings {
     pub data_dir: Option<String>,
     /// The server has restarted itself, so no operator expects other data. It is no directive.
     pub is_restart: bool,
+    /// In a failover group, what a start would set of the group's directives, except the defaults.
+    pub configured: BTreeMap<String, String>,
+    /// Those that a flag, a variable or standard input sets, whatever the file says.
+    pub set_outside_file: BTreeSet<String>,
 }
 
 /// The data to import into an empty directory.
@@ -191,6 +199,8 @@ pub struct ClusterSettings {
     pub node_timeout_ms: u64,
     /// Whether a reply waits until all in-sync replicas have the data that it reflects.
     pub waits_for_replicas: bool,
+    /// Whether the primary of a failover group acknowledges writes as usual without any replica.
+    pub allows_single_copy: bool,
     /// Whether the node becomes a primary only by `CLUSTER FAILOVER`.
     pub no_failover: bool,
     /// The node's failure domain, empty for none.

@@ -61,13 +61,13 @@ pub enum JobTask {
     /// Change the function libraries, and persist them, alone or as a part of this transaction.
     ChangeLibraries(LibraryChange, Option<TransactionId>),
     /// Persist the libraries of a transaction that has committed.
-    CommitLibraries,
+    CommitLibraries(TransactionId),
     /// Change the definitions of search indexes with a command, and persist them.
     ChangeIndexDefinitions(OwnedArgs),
     /// Record that a flush is about to commit, alone or within this transaction.
-    MarkFlush(Option<TransactionId>),
+    MarkFlush(FlushKind),
     /// Persist the index definitions after a flush has changed them.
-    StoreIndexDefinitions,
+    StoreIndexDefinitions(Option<TransactionId>),
     /// Run a slow command on a large JSON document.
     Offload(Arc<OffloadJob>),
     /// Send search requests to other cluster nodes.
@@ -95,6 +95,10 @@ pub enum JobTask {
         /// Receives the keys that must then be deleted here.
         migrated: MigratedKeys,
     },
+    /// Make the failover group follow the server at this host and port, or none.
+    Follow(String),
+    /// Pause the server that this one replicates or follows, and replace it.
+    TakeOver,
     /// Apply cluster changes in order, until one is rejected.
     Cluster(Vec<ClusterChange>),
     /// Prepare to receive the keys of a slot migration.
@@ -117,6 +121,17 @@ pub enum JobTask {
     },
 }
 
+/// A flush that drops the definitions of indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushKind {
+    /// `FLUSHDB` by itself.
+    OneDatabase,
+    /// `FLUSHALL` by itself.
+    AllDatabases,
+    /// One within this transaction, or another change of the definitions there.
+    Enclosed(TransactionId),
+}
+
 /// The keys that the target of a `MIGRATE` has acknowledged. The job sets them before it ends, also
 /// if other keys have failed.
 pub type MigratedKeys = Arc<OnceLock<OwnedArgs>>;
@@ -130,6 +145,8 @@ pub enum SharedChange {
     DeleteUsers(OwnedArgs),
     /// A `CONFIG SET` that includes `requirepass`.
     SetPassword(ConfigSetArgs),
+    /// One that includes directives of the failover group.
+    SetDirectives(ConfigSetArgs),
     /// `ACL LOAD`.
     LoadUsers,
     /// `SCRIPT LOAD`, with the source.
@@ -202,14 +219,16 @@ impl ConfigSetArgs {
         Ok(changed)
     }
 
+    /// Only the directives whose names pass a test.
+    pub(crate) fn only(&self, is_kept: impl Fn(&[u8]) -> bool) -> Self {
+        let pairs = self.pairs().into_iter().filter(|(name, _)| is_kept(name));
+        Self { pairs: pairs.flat_map(<[&[u8]; 2]>::from).collect(), ..self.clone() }
+    }
+
     /// Splits the directives into `requirepass` and the others.
     pub(crate) fn split_password(&self) -> [Self; 2] {
-        [true, false].map(|is_password| {
-            let mut pairs = self.pairs();
-            pairs.retain(|(name, _)| name.eq_ignore_ascii_case(b"requirepass") == is_password);
-            let pairs = pairs.into_iter().flat_map(<[&[u8]; 2]>::from).collect();
-            Self { pairs, ..self.clone() }
-        })
+        let is_password = |name: &[u8]| name.eq_ignore_ascii_case(b"requirepass");
+        [self.only(is_password), self.only(|name| !is_password(name))]
     }
 
     /// The names and values as pairs.

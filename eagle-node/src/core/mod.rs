@@ -87,6 +87,7 @@ use crate::{
         latency_events::LatencyEvent,
         replication::journal,
     },
+    origin::PeerAddr,
     origin::{ConnId, CoreId, TurnTime},
     shared::{SharedState, colocation::KeyColocation},
     table::{CommandRow, names::RenamedCommands},
@@ -268,7 +269,13 @@ impl Core {
                 self.on_message(from, message, now);
             }
             CoreEvent::Sent { conn, bytes } => self.sessions.on_sent(conn, bytes, now),
-            CoreEvent::Accepted { conn, peer, fd } => self.on_accepted(conn, peer, fd, now),
+            CoreEvent::Accepted { conn, peer, fd } => {
+                let is_source_link = peer == PeerAddr::SOURCE_LINK;
+                self.on_accepted(conn, peer, fd, now);
+                if is_source_link {
+                    self.close_source_sessions();
+                }
+            }
             CoreEvent::CertificateVerified { conn, names } => self.on_certificate(conn, names, now),
             CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
             CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
@@ -313,6 +320,7 @@ impl Core {
             self.update_cluster_view(now);
         }
         self.refresh_replica_gate();
+        self.close_unreplicated_writers();
         self.expire_pauses(self.engine.draining, now);
         self.send_due_replies(self.engine.draining, now);
         self.expire_blocked_clients(if self.engine.draining { u64::MAX } else { now.mono_us });
@@ -613,6 +621,9 @@ impl Core {
         self.metrics.timing.configure(&self.config, self.metrics.hot_keys.is_on());
         for kind in CommandLogKind::ALL {
             self.metrics.command_logs[kind as usize].trim(kind.len_max(&self.config));
+        }
+        if self.config.cluster.is_failover_group() {
+            self.close_source_sessions();
         }
         if before.is_import_mode && !self.config.is_import_mode {
             self.sessions

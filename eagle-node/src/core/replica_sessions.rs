@@ -10,6 +10,7 @@ use crate::{
         replication::{ReplicaHandshake, SyncRequest},
     },
     origin::{ClientId, ConnId, PeerAddr, TurnTime},
+    shared::replication::replicas::CopyState,
 };
 
 impl Session {
@@ -98,13 +99,49 @@ impl Core {
             let waits =
                 self.config.replica.primary.is_empty() && self.config.cluster.waits_for_replicas;
             let generation = if waits { self.shared.replicas.generation() } else { 0 };
-            let replica_gate = &mut self.engine.gate.replicas;
-            replica_gate.set_generation(generation);
+            self.engine.gate.replicas.set_generation(generation);
+            let replicas = &self.shared.replicas;
+            let (acked, synced) = (replicas.acked_batch(self.id), replicas.synced_batch(self.id));
+            let state = if generation > 0 { replicas.copy_state() } else { CopyState::Normal };
+            let before = std::mem::replace(&mut self.engine.copy_state, state);
+            self.engine.has_begun_refusing |= state == CopyState::Refusing && before != state;
             if generation > 0 {
-                let replicas = &self.shared.replicas;
-                replica_gate
-                    .set_acked(replicas.acked_batch(self.id), replicas.synced_batch(self.id));
+                let is_single_copy = self.engine.copy_state == CopyState::Syncing;
+                let released = self.engine.release_batches(acked, is_single_copy);
+                self.engine.gate.replicas.set_acked(released, synced.min(released));
             }
+        }
+    }
+
+    /// Closes the clients whose writes wait for a replica, once further writes are refused. They
+    /// would otherwise wait until one is repaired, and never see the error.
+    #[inline]
+    pub(crate) fn close_unreplicated_writers(&mut self) {
+        if std::mem::take(&mut self.engine.has_begun_refusing) {
+            self.close_waiting_writers();
+        }
+    }
+
+    #[cold]
+    fn close_waiting_writers(&mut self) {
+        let watermarks = self.engine.gate.watermarks();
+        let waits = |session: &&Session| {
+            !session.is_replica()
+                && !session.is_command_blocked
+                && (session.replies.awaits_durability(watermarks)
+                    || session.replies.pending_write_count() > 0)
+        };
+        for conn in Vec::from_iter(self.sessions().filter(waits).map(|session| session.conn)) {
+            self.kill_client(conn, false);
+        }
+    }
+
+    /// Closes the sessions of a link to the group's source, unless the node follows that.
+    pub(crate) fn close_source_sessions(&mut self) {
+        let of_link = self.sessions.all.connections().filter(|it| it.peer == PeerAddr::SOURCE_LINK);
+        let of_link = Vec::from_iter(of_link.map(|session| session.conn));
+        if !of_link.is_empty() && !self.shared.config().1.follows_source() {
+            of_link.into_iter().for_each(|conn| self.kill_client(conn, false));
         }
     }
 

@@ -399,8 +399,7 @@ mod tests {
     #[test]
     fn a_late_change_closes_only_clients_that_have_logged_in_since() {
         // The node was current until the time 100. The primary's stream has no login.
-        let (client, stream) =
-            (PeerAddr::Unix { path: String::new() }, PeerAddr::Internal { holds_locks: false });
+        let (client, stream) = (PeerAddr::Unix { path: String::new() }, PeerAddr::INTERNAL);
         for (peer, mono_us, expected) in [
             (&client, 50, SessionVerdict::Stays),
             (&client, 150, SessionVerdict::Revoked),

@@ -24,6 +24,7 @@ use super::{
 use crate::{
     cluster::driver::has_in_sync_peer,
     config::{Config, PoolMode},
+    core::jobs::FlushKind,
     file_ops,
     import::{
         error::ImportError,
@@ -49,7 +50,7 @@ pub(crate) struct StartupPlan {
     pub(crate) import: Option<ImportPlan>,
     pub(crate) pools: PoolUse,
     /// A crash has interrupted a flush that drops index definitions, and no import follows.
-    pub(crate) recovers_flush: bool,
+    pub(crate) unfinished_flush: Option<FlushKind>,
     /// That of the directory's data. `None` for a new deployment.
     pub(crate) feature_version: Option<FeatureVersion>,
     /// One sentence for each problem that does not prevent the start.
@@ -116,9 +117,11 @@ pub(crate) fn inspect(config: &Config, found: &FoundFolder) -> Result<StartupPla
     let is_existing = has_data || !has_persistence && imports_file;
     let feature_version = stored_version.or(is_existing.then_some(FeatureVersion::FIRST));
     let run_id = found.facts.as_ref().map(|facts| facts.id);
-    let recovers_flush =
-        has_data && import.is_none() && index_definitions::has_unfinished_flush(dir, run_id)?;
-    Ok(StartupPlan { import, pools, recovers_flush, feature_version, warnings })
+    let unfinished_flush = match has_data && import.is_none() {
+        true => index_definitions::unfinished_flush(dir, run_id)?,
+        false => None,
+    };
+    Ok(StartupPlan { import, pools, unfinished_flush, feature_version, warnings })
 }
 
 /// The files that the operator has named or put into the directory since the last start, in the

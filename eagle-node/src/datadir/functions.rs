@@ -4,21 +4,15 @@
 //! background job, before any core (the thread of a shard) applies the change. A node without
 //! persistence has no such file.
 //!
-//! A change among the commands of an `EXEC` must survive a crash only with the others:
-//!
-//! ```text
-//!  lock ─▶ write the pending file ─▶ other commands ─▶ commit, synced ─▶ store ─▶ unlock
-//! ```
-//!
-//! A start that finds the pending file stores its libraries if their transaction has committed.
+//! A change among the commands of an `EXEC` stays [pending](super::pending) until that commits.
 
 use std::{io, path::Path, sync::Arc};
 
 use eagle_pmem::TransactionId;
 
 use super::{
-    pools::{self, file_error, on_file, pool_error},
-    transactions::UnresolvedTransactions,
+    pending,
+    pools::{file_error, on_file},
 };
 use crate::{
     config::Config,
@@ -30,8 +24,6 @@ use crate::{
 
 /// The file's name.
 pub(super) const FILE_NAME: &str = "eagle.functions";
-/// Has the ID of a transaction as a line of JSON, followed by the libraries after it.
-pub(super) const PENDING_FILE: &str = "eagle.functions-pending";
 
 /// Why the libraries were not changed. The text is the error reply for the client.
 #[derive(Debug, thiserror::Error)]
@@ -43,13 +35,13 @@ pub(crate) enum LibraryChangeError {
     NotStored,
 }
 
-/// Changes the files, if the node has them. `write` gets their directory.
+/// Changes the files, if the node has them. `write` gets the path of the libraries.
 fn store(
     shared: &SharedState,
     write: &dyn Fn(&Path) -> io::Result<()>,
 ) -> Result<(), LibraryChangeError> {
     let Some(path) = &shared.libraries_file else { return Ok(()) };
-    write(file_ops::directory_of(path)).map_err(|error| {
+    write(path).map_err(|error| {
         let path = path.display();
         tracing::warn!("the libraries of functions could not be written to {path}: {error}");
         LibraryChangeError::NotStored
@@ -65,12 +57,9 @@ pub(crate) fn change(
 ) -> Result<(), LibraryChangeError> {
     let before = shared.libraries.load().clone();
     let after = before.apply_change(change).map_err(LibraryChangeError::Invalid)?;
-    store(shared, &|dir| match enclosing {
-        None => replace(dir, &after.dump()),
-        Some(TransactionId { epoch, coordinator, number }) => {
-            let line = format!("[{epoch},{coordinator},{number}]\n").into_bytes();
-            file_ops::replace(&dir.join(PENDING_FILE), &[line, after.dump()].concat())
-        }
+    store(shared, &|path| match enclosing {
+        None => pending::discard(path).and_then(|()| file_ops::replace(path, &after.dump())),
+        Some(_) => file_ops::replace(&pending::path_of(path, enclosing), &after.dump()),
     })?;
     let after = Arc::new(after);
     shared
@@ -80,43 +69,20 @@ pub(crate) fn change(
     Ok(())
 }
 
-/// Stores the pending libraries, if there are any. Their transaction has committed.
-pub(crate) fn commit_change(shared: &SharedState) -> Result<(), LibraryChangeError> {
-    store(shared, &|dir| {
-        let Some(pending) = file_ops::read(&dir.join(PENDING_FILE))? else { return Ok(()) };
-        let (_, payload) = parse_pending(&pending).ok_or(io::ErrorKind::InvalidData)?;
-        file_ops::retry(|| replace(dir, payload))
-    })
+/// Stores the libraries of a transaction that has committed, if it has changed them.
+pub(crate) fn commit_change(
+    shared: &SharedState,
+    id: TransactionId,
+) -> Result<(), LibraryChangeError> {
+    store(shared, &|path| pending::commit(path, id))
 }
 
-/// Stores or drops the libraries that a crash has left pending. The pools must still have the marks
-/// of their transaction, so this precedes resharding and recovery.
+/// Stores or drops the libraries that a crash has left pending.
 ///
 /// # Errors
 /// A file or a pool cannot be read or written.
 pub(crate) fn recover_change(config: &Config) -> Result<(), StartError> {
-    let (dir, path) = (config.data_dir(), config.data_dir().join(PENDING_FILE));
-    let Some(pending) = on_file(&path, file_ops::read)? else { return Ok(()) };
-    let (id, payload) = parse_pending(&pending)
-        .ok_or_else(|| file_error(&path, &io::ErrorKind::InvalidData.into()))?;
-    let pools = Vec::from_iter(pools::find(config)?.into_iter().map(|(_, path)| path));
-    let found = UnresolvedTransactions::scan(&pools).map_err(|error| pool_error(dir, &error))?;
-    match found.has_committed(id) {
-        true => on_file(&dir.join(FILE_NAME), |_| replace(dir, payload)),
-        false => on_file(&path, file_ops::remove),
-    }
-}
-
-fn replace(dir: &Path, payload: &[u8]) -> io::Result<()> {
-    file_ops::replace(&dir.join(FILE_NAME), payload)?;
-    let pending = dir.join(PENDING_FILE);
-    if file_ops::exists(&pending)? { file_ops::remove(&pending) } else { Ok(()) }
-}
-
-fn parse_pending(bytes: &[u8]) -> Option<(TransactionId, &[u8])> {
-    let (line, payload) = bytes.split_at(memchr::memchr(b'\n', bytes)? + 1);
-    let (epoch, coordinator, number) = serde_json::from_slice(line).ok()?;
-    Some((TransactionId { epoch, coordinator, number }, payload))
+    pending::recover(config, &config.data_dir().join(FILE_NAME))
 }
 
 /// Loads the libraries from a directory, and stores them there from now on.

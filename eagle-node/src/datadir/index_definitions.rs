@@ -12,10 +12,7 @@
 use std::{
     convert::Infallible,
     error::Error,
-    io::{
-        self,
-        ErrorKind::{QuotaExceeded, StorageFull},
-    },
+    io,
     path::Path,
     sync::{Arc, OnceLock, atomic::Ordering, mpsc},
 };
@@ -25,13 +22,14 @@ use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
 use super::{
+    pending,
     pools::{file_error, on_file},
-    transactions::UnresolvedTransactions,
 };
 use crate::{
     client::{LoopbackListeners, connection::ServerConnection},
     cluster::{ClusterChangeError, bus::search::NodeQueryError, driver::ClusterHandle},
-    core::jobs::{ClusterChange, NodeRequests},
+    config::Config,
+    core::jobs::{ClusterChange, FlushKind, NodeRequests},
     file_ops,
     import::files::{await_pools, unix_ms},
     os::start_error::StartError,
@@ -43,15 +41,11 @@ use crate::{
 
 /// The file's name.
 pub(super) const FILE_NAME: &str = "eagle.search";
-/// Exists while a flush may have removed the keys, but not yet the definitions. A plain flush
-/// writes the ID of its run there. A flush within an `EXEC` or a script writes the transaction's ID
-/// as a line of JSON, followed by the new definitions.
+/// Exists while a flush by itself may have removed the keys, but not yet the definitions. It has
+/// the ID of its run, and then [`ALL_DATABASES`] for `FLUSHALL`. An `EXEC` or a script keeps its
+/// definitions [pending](super::pending) instead.
 pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
-
-/// The first line of that file, at most.
-const MARKER_LINE_BYTES_MAX: usize = 64;
-/// The unit in which file systems usually allocate.
-const BLOCK_BYTES: usize = 4096;
+const ALL_DATABASES: &str = " all";
 
 /// Why the definitions were not changed. The text is the error reply for the client.
 #[derive(Debug, thiserror::Error)]
@@ -115,16 +109,11 @@ pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, Defini
             if shared.integrity.has_storage_failed.load(Ordering::Acquire) {
                 return Err(io::Error::other("a pool has failed"));
             }
-            // That cannot fail the command any more. So a void marker takes
-            // the space of the real one and of the new file.
-            let marker = path.with_file_name(FLUSH_MARKER);
-            let bytes = (MARKER_LINE_BYTES_MAX + after.dump().len()).next_multiple_of(BLOCK_BYTES);
-            let void = vec![b'\n'; 2 * bytes];
-            let is_taken = file_ops::read(&marker)?.is_some_and(|it| it.starts_with(&void));
-            return if is_taken { Ok(()) } else { file_ops::replace(&marker, &void) };
+            return file_ops::replace(&pending::path_of(path, None), &after.dump());
         }
-        // The marker of an earlier flush must not apply to these definitions.
+        // What an earlier flush has left must not apply to these definitions.
         file_ops::unlink(&path.with_file_name(FLUSH_MARKER))?;
+        pending::discard(path)?;
         file_ops::replace(path, &after.dump())
     })?;
     let after = Arc::new(after);
@@ -335,102 +324,95 @@ fn query_nodes(
     ))
 }
 
-/// Writes the marker of a flush that is about to commit. A full disk must not prevent the flush:
-/// without the marker, a crash at worst leaves the old definitions.
-pub(crate) fn mark_flush(shared: &SharedState, enclosing: Option<TransactionId>) {
-    let mut bytes = shared.recorded_run.to_string().into_bytes();
-    if let Some(TransactionId { epoch, coordinator, number }) = enclosing {
-        bytes = format!("[{epoch},{coordinator},{number}]\n").into_bytes();
-        bytes.extend(shared.index_definitions.load().dump());
-    }
+/// Prepares the commit of a flush. A full disk must not prevent that: without this step, a crash at
+/// worst leaves the old definitions.
+pub(crate) fn mark_flush(shared: &SharedState, kind: FlushKind) {
+    let mark = |path: &Path, suffix| {
+        let text = format!("{}{suffix}", shared.recorded_run);
+        file_ops::replace(&path.with_file_name(FLUSH_MARKER), text.as_bytes())
+    };
     // The error is logged.
-    drop(store(shared, &|path| {
-        let marker = path.with_file_name(FLUSH_MARKER);
-        // A void marker may hold the space for this one.
-        file_ops::replace(&marker, &bytes).or_else(|error| match error.kind() {
-            StorageFull | QuotaExceeded => {
-                file_ops::unlink(&marker).and_then(|()| file_ops::replace(&marker, &bytes))
+    drop(store(shared, &|path| match kind {
+        FlushKind::OneDatabase => mark(path, ""),
+        FlushKind::AllDatabases => mark(path, ALL_DATABASES),
+        FlushKind::Enclosed(id) => {
+            let (next, bytes) =
+                (pending::path_of(path, None), shared.index_definitions.load().dump());
+            // The transaction has flushed after its last change, which has taken the space.
+            if file_ops::read(&next)?.as_ref() != Some(&bytes) {
+                file_ops::replace_even_if_full(&next, &bytes)?;
+                std::fs::File::open(&next)?.sync_all()?;
             }
-            _ => Err(error),
-        })
+            file_ops::retry(|| pending::rename(&next, &pending::path_of(path, Some(id))))
+        }
     }));
 }
 
-/// Whether a crash has interrupted a flush of this run. The marker of another run is void.
-pub(super) fn has_unfinished_flush(dir: &Path, run_id: Option<u64>) -> Result<bool, StartError> {
+/// The kind of the flush by itself that a crash has interrupted. The marker of another run is void.
+pub(super) fn unfinished_flush(
+    dir: &Path,
+    run_id: Option<u64>,
+) -> Result<Option<FlushKind>, StartError> {
     let marker = on_file(&dir.join(FLUSH_MARKER), file_ops::read)?.unwrap_or_default();
-    Ok(parse_marker(&marker).is_some()
-        || run_id.is_some_and(|id| marker == id.to_string().as_bytes()))
+    Ok(match run_id.and_then(|id| marker.strip_prefix(id.to_string().as_bytes())) {
+        Some(b"") => Some(FlushKind::OneDatabase),
+        Some(suffix) if suffix == ALL_DATABASES.as_bytes() => Some(FlushKind::AllDatabases),
+        _ => None,
+    })
 }
 
-/// The transaction of a marker, and the commands of its definitions.
-fn parse_marker(bytes: &[u8]) -> Option<(TransactionId, Vec<OwnedArgs>)> {
-    let (line, catalog) = bytes.split_at(memchr::memchr(b'\n', bytes)? + 1);
-    let (epoch, coordinator, number) = serde_json::from_slice(line).ok()?;
-    Some((TransactionId { epoch, coordinator, number }, IndexCatalog::stored_commands(catalog)?))
-}
-
-/// Stores the current definitions, after a flush has changed them.
-pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChangeError> {
-    let current = shared.index_definitions.load().clone();
+/// Stores the current definitions, after a flush has changed them. `committed` is the transaction
+/// that has them pending.
+pub(crate) fn store_current(
+    shared: &SharedState,
+    committed: Option<TransactionId>,
+) -> Result<i64, DefinitionChangeError> {
+    let bytes = shared.index_definitions.load().dump();
     // That flush stores them after its commit.
     if !shared.has_uncommitted_flush.load(Ordering::SeqCst) {
         store(shared, &|path| {
-            // On a full disk, the transaction's changes of definitions may all have failed.
-            let bytes = current.dump();
-            file_ops::replace(path, &bytes).or_else(|error| {
-                let is_full = matches!(error.kind(), StorageFull | QuotaExceeded);
-                let stored =
-                    file_ops::read(path)?.unwrap_or_else(|| IndexCatalog::default().dump());
-                if is_full && stored == bytes { Ok(()) } else { Err(error) }
-            })?;
+            committed.map_or_else(|| pending::discard(path), |id| pending::commit(path, id))?;
+            let stored =
+                file_ops::read(path).map(|it| it.unwrap_or_else(|| IndexCatalog::default().dump()));
+            if !stored.is_ok_and(|stored| stored == bytes) {
+                file_ops::replace(path, &bytes)?;
+            }
             file_ops::unlink(&path.with_file_name(FLUSH_MARKER))
         })?;
     }
     Ok(0)
 }
 
-/// Stores the definitions of a marker whose transaction has committed. A resharding calls this
-/// first, because the new pools lack the marks that decide.
-pub(super) fn store_if_committed(
-    dir: &Path,
-    transactions: &UnresolvedTransactions,
-) -> Result<(), StartError> {
-    let marker = on_file(&dir.join(FLUSH_MARKER), file_ops::read)?.unwrap_or_default();
-    if parse_marker(&marker).is_some_and(|(id, _)| transactions.has_committed(id))
-        && let Some(end) = memchr::memchr(b'\n', &marker)
+/// Stores or drops the definitions that a crash has left pending.
+///
+/// # Errors
+/// A file or a pool cannot be read or written.
+pub(crate) fn recover_change(config: &Config) -> Result<(), StartError> {
+    let [file, marker] = [FILE_NAME, FLUSH_MARKER].map(|name| config.data_dir().join(name));
+    // 0.4.0 leaves them in the marker, after a line with the ID.
+    let bytes = on_file(&marker, file_ops::read)?.unwrap_or_default();
+    if let Some(end) = memchr::memchr(b'\n', &bytes)
+        && let Ok((epoch, coordinator, number)) = serde_json::from_slice(&bytes[..end])
     {
-        on_file(&dir.join(FILE_NAME), |path| file_ops::replace(path, &marker[end + 1..]))?;
+        let next = pending::path_of(&file, Some(TransactionId { epoch, coordinator, number }));
+        on_file(&next, |next| file_ops::replace(next, &bytes[end + 1..]))?;
+        on_file(&marker, file_ops::remove)?;
     }
-    Ok(())
+    pending::recover(config, &file)
 }
 
-/// Ends the loading of a start that has found the marker. A flush of its own has committed if
-/// database 0, which has all documents, is empty. Then it is repeated, which drops the definitions.
-///
-/// A transaction may have written keys after its flush, so its marks in the logs decide. If an
-/// earlier start has consumed those, the stored definitions stay.
+/// Ends the loading of a start that has found the marker. The flush has committed if its databases
+/// are empty. Then it is repeated, which drops the definitions.
 pub(crate) fn recover_flush(
     listeners: &LoopbackListeners,
     shared: &SharedState,
+    kind: FlushKind,
 ) -> Result<(), Box<dyn Error>> {
     await_pools(listeners, shared)?;
     let mut own = ServerConnection::loopback(listeners.connect(0)?);
-    let path = shared.index_definitions_file.as_ref().ok_or("There are no pools")?;
-    let marker = on_file(&path.with_file_name(FLUSH_MARKER), file_ops::read)?.unwrap_or_default();
-    if let Some((id, commands)) = parse_marker(&marker) {
-        if shared.loading.has_applied(id) {
-            // The cores adopt them at the end of the loading.
-            shared.index_definitions.update(|old| {
-                Ok::<_, Infallible>(Arc::new(
-                    old.after_flush().with_cluster_definitions(&commands, 0),
-                ))
-            })?;
-            // The error is logged. A full disk must not stop a start.
-            let stored = shared.index_definitions.load().dump();
-            drop(store(shared, &|path| file_ops::retry(|| file_ops::replace(path, &stored))));
-        }
-    } else if own.call_for_line(&[b"DBSIZE"])? == ":0" {
+    let (info, all) = (own.request_info("keyspace")?, shared.config().1.databases);
+    let mut databases = 0..if kind == FlushKind::AllDatabases { all } else { 1 };
+    if databases.all(|db| info.value(&format!("db{db}")).is_none()) {
         let reply = own.call_for_line(&[b"FLUSHDB"])?;
         if let Some(line) = reply.strip_prefix('-') {
             if shared.integrity.has_storage_failed.load(Ordering::Acquire) {

@@ -32,7 +32,6 @@ use eagle_shard::{
 
 use super::{
     contents::open_complete_set,
-    index_definitions,
     pools::{checkpoint_path, file_error, on_file, pool_error},
     search_indexes::index_path,
     transactions::UnresolvedTransactions,
@@ -161,7 +160,6 @@ impl ReshardJob<'_> {
             .collect::<Result<Vec<_>, _>>()?;
         let mut transactions = UnresolvedTransactions::scan(&self.old_paths)
             .map_err(|error| pool_error(&self.old_paths[0], &error))?;
-        index_definitions::store_if_committed(self.dir, &transactions)?;
         let mut keys = 0;
         for path in &self.old_paths {
             keys += self.redistribute(path, &mut transactions, &mut targets)?;

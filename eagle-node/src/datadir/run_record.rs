@@ -152,7 +152,11 @@ impl PoolSet {
         self.write_pid()?;
         self.facts = RunFacts {
             // The marker must stay valid until the flush is complete.
-            id: found.facts.as_ref().filter(|_| plan.recovers_flush).map_or(entropy(), |it| it.id),
+            id: found
+                .facts
+                .as_ref()
+                .filter(|_| plan.unfinished_flush.is_some())
+                .map_or(entropy(), |it| it.id),
             boot_id: boot_id(),
             lock: on_file(&dir.join(LOCK_FILE), FileStamp::read)?.unwrap_or_default(),
             load_snapshot: named_snapshot(config),

@@ -114,7 +114,6 @@ fn belongs_to_pools(name: &str) -> bool {
         || [
             run_record::FILE_NAME,
             functions::FILE_NAME,
-            functions::PENDING_FILE,
             index_definitions::FILE_NAME,
             missing_keys::FILE_NAME,
         ]

@@ -13,7 +13,7 @@ use tokio::{
     net::TcpStream,
     sync::Mutex,
     task::yield_now,
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
@@ -23,6 +23,7 @@ use crate::{
     cluster::driver::BusSocket,
     core::dispatch::protected_mode_error,
     origin::PeerAddr,
+    os::tcp_liveness::has_undelivered_data,
     os::{
         poll::has_peer_closed,
         tls::{endpoint::AcceptorConfig, fields::peer_names, loaded},
@@ -40,6 +41,8 @@ const TLS_HANDSHAKE_RECORD: u8 = 22;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client gets to read its last replies, before its socket is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it may take to receive its last replies, as on `port`.
+pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Counts a connection until this is dropped.
 pub(super) struct ClientPermit(Arc<SharedState>, PermitKind);
@@ -169,12 +172,19 @@ pub(super) async fn reject(stream: &mut dyn BusSocket, line: &str) -> io::Error 
 /// Ends the output, and discards input for a while. Closing a socket that has unread input would
 /// reset the connection, and the client could lose its last replies.
 pub(super) async fn close_after_replies(stream: &mut dyn BusSocket) {
-    let linger = async {
-        let mut discarded = vec![0; 4096];
-        let _ = stream.shutdown().await;
-        while stream.read(&mut discarded).await.is_ok_and(|bytes| bytes > 0) {}
-    };
-    let _ = timeout(LINGER_TIMEOUT, linger).await;
+    let (deadline, mut discarded) = (Instant::now() + DELIVERY_TIMEOUT, vec![0; 4096]);
+    loop {
+        let linger = async {
+            let _ = stream.shutdown().await;
+            while stream.read(&mut discarded).await.is_ok_and(|bytes| bytes > 0) {}
+        };
+        if timeout(LINGER_TIMEOUT, linger).await.is_ok()
+            || !has_undelivered_data(&stream.descriptor())
+            || Instant::now() >= deadline
+        {
+            return;
+        }
+    }
 }
 
 /// Writes all bytes, including those that TLS buffers.

@@ -22,14 +22,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
     DiscoveryContext,
-    accepted::{AcceptedClient, ClientPermit, close_after_replies, establish, reject},
+    accepted::{
+        AcceptedClient, ClientPermit, DELIVERY_TIMEOUT, close_after_replies, establish, reject,
+    },
     group::GroupSnapshot,
-    relay::relay,
+    relay::{ReplyProgress, relay},
 };
 use crate::{
     client::{AdoptedTls, LoopbackConnection},
@@ -50,7 +52,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How much longer than `cluster-node-timeout` a new client waits for a primary: enough for Raft to
 /// elect a leader, and for that to choose a primary.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a former primary that is still up gets to send its last replies.
+/// How often a forwarded client's progress is checked after the primary has changed.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a former primary that is still up may be silent before its last replies.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The error for a client for which no primary was found in that time.
 const NO_PRIMARY: &str = "MASTERDOWN The primary of the failover group cannot be reached";
@@ -129,10 +133,11 @@ pub(super) async fn serve(client: AcceptedClient, context: &DiscoveryContext) ->
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
     };
+    let progress = ReplyProgress::default();
     tokio::select! {
         biased;
-        () = relay(&mut *client, &mut *upstream.stream, end_of_input) => {}
-        () = replies_end(context, primary) => {}
+        () = relay(&mut *client, &mut *upstream.stream, end_of_input, &progress) => {}
+        () = replies_end(context, primary, &progress) => {}
     }
     context.source_ports.recycle(upstream);
     close_after_replies(&mut *client).await;
@@ -153,15 +158,26 @@ async fn primary_changes(group: &mut watch::Receiver<Arc<GroupSnapshot>>, primar
         .await;
 }
 
-/// Returns once no further reply can be expected from this node.
-async fn replies_end(context: &DiscoveryContext, primary: NodeId) {
+/// Returns once no further reply can be expected from this node. The time for which the client does
+/// not read only counts towards the limit that a direct client has too.
+async fn replies_end(context: &DiscoveryContext, primary: NodeId, progress: &ReplyProgress) {
     let mut group = context.group.subscribe();
     primary_changes(&mut group, primary).await;
-    let is_lost = group.wait_for(|group| {
-        let is_up = group.status.members.iter().any(|node| node.id == primary && node.is_up);
-        !is_up || group.primary().is_none_or(|now| now.id == primary)
-    });
-    let _ = timeout(LAST_REPLIES_TIMEOUT, is_lost).await;
+    let (changed_at, mut active_at, mut count) = (Instant::now(), Instant::now(), 0);
+    while changed_at.elapsed() < DELIVERY_TIMEOUT {
+        let is_idle = progress.is_idle_since(&mut count);
+        let is_replaced_and_up = {
+            let group = group.borrow();
+            group.status.members.iter().any(|node| node.id == primary && node.is_up)
+                && group.primary().is_some_and(|now| now.id != primary)
+        };
+        if !is_idle {
+            active_at = Instant::now();
+        } else if !is_replaced_and_up || active_at.elapsed() >= LAST_REPLIES_TIMEOUT {
+            return;
+        }
+        sleep(PROGRESS_INTERVAL).await;
+    }
 }
 
 /// Connects to the primary, and retries during a failover. Fails with the error reply if the

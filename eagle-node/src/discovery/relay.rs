@@ -8,6 +8,7 @@
 use std::{
     future::pending,
     os::fd::{AsRawFd as _, RawFd},
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
@@ -27,12 +28,25 @@ const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(200);
 /// retransmission timeout.
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Counts the starts and the ends of sending replies to the client.
+#[derive(Default)]
+pub(super) struct ReplyProgress(AtomicU64);
+
+impl ReplyProgress {
+    /// Whether the relay has waited for the primary all the time since the `last` call.
+    pub(super) fn is_idle_since(&self, last: &mut u64) -> bool {
+        let count = self.0.load(Ordering::Relaxed);
+        std::mem::replace(last, count) == count && count.is_multiple_of(2)
+    }
+}
+
 /// Runs until the primary closes the connection, or the client's requests must be dropped. After
 /// `end_of_input`, no further request is passed on, and the replies to earlier ones still are.
 pub(super) async fn relay(
     client: &mut dyn BusSocket,
     primary: &mut dyn BusSocket,
     end_of_input: impl Future<Output = ()>,
+    progress: &ReplyProgress,
 ) {
     let client_fd = client.descriptor().as_raw_fd();
     let primary_fd = primary.descriptor().as_raw_fd();
@@ -59,7 +73,7 @@ pub(super) async fn relay(
     };
     tokio::select! {
         () = requests => {}
-        () = copy_replies(&mut from_primary, &mut to_client) => {}
+        () = copy_replies(&mut from_primary, &mut to_client, progress) => {}
     }
 }
 
@@ -89,10 +103,16 @@ async fn copy_requests(
 
 /// Copies until the primary closes the connection. Discards the replies to a client that has gone,
 /// because its remaining requests still have to run.
-async fn copy_replies(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) {
+async fn copy_replies(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    progress: &ReplyProgress,
+) {
     let (mut buffer, mut is_open) = (Vec::with_capacity(BUFFER_BYTES), true);
     while from.read_buf(&mut buffer).await.is_ok_and(|bytes| bytes > 0) {
+        progress.0.fetch_add(1, Ordering::Relaxed);
         is_open = is_open && send(to, &buffer).await.is_ok();
+        progress.0.fetch_add(1, Ordering::Relaxed);
         buffer.clear();
     }
 }

@@ -31,16 +31,23 @@ use eagle_shard::{
     spec::CommandFlags,
 };
 
-use crate::engine::{
-    ShardEngine,
-    request::{RequestContext, RequestMeta, RequestScope, RequestSource},
+use crate::{
+    engine::{
+        ShardEngine,
+        request::{RequestContext, RequestMeta, RequestScope, RequestSource},
+    },
+    shared::replication::replicas::CopyState,
 };
 
 /// No shorter write is refused for its size. A lower `maxmemory` leaves no room for keys anyway.
 const OVERSIZED_BYTES_MIN: usize = 1 << 20;
 
 /// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
-pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
+const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
+const NO_SECOND_COPY: &str = "NOREPLICAS No replica is in sync, so only one disk would have this \
+                              write. Repair a replica, or set 'allow-single-copy yes'";
+const FOLLOWS_SOURCE: &str =
+    "READONLY This group follows another server. Send REPLICAOF TAKE OVER to replace that";
 /// The error for a write on a replica, also if the server became one while it waited.
 pub(crate) const READ_ONLY_REPLICA: &str = WriteRefusal::Replica.line();
 
@@ -213,13 +220,21 @@ impl ShardEngine {
         }
     }
 
-    /// Whether this server is a primary with fewer good replicas than `min-replicas-to-write`.
+    /// The error if this server is a primary that accepts no writes from clients now.
     #[inline]
-    pub(crate) fn lacks_replicas(&self) -> bool {
+    pub(crate) fn primary_refusal(&self) -> Option<&'static str> {
         let replica = &self.config.replica;
-        replica.min_replicas > 0
-            && replica.primary.is_empty()
+        if !replica.primary.is_empty() {
+            None
+        } else if replica.min_replicas > 0
             && self.shared.replicas.good_count() < replica.min_replicas as usize
+        {
+            Some(NO_REPLICAS)
+        } else if self.copy_state == CopyState::Refusing {
+            Some(NO_SECOND_COPY)
+        } else {
+            (!replica.source.is_empty()).then_some(FOLLOWS_SOURCE)
+        }
     }
 
     /// Whether this server is a replica that serves no data, because its link is down.
@@ -235,7 +250,7 @@ impl ShardEngine {
         let writes = flags.contains(CommandFlags::WRITE);
         let replica = &self.config.replica;
         if replica.is_primary() {
-            return (writes && self.lacks_replicas()).then_some(NO_REPLICAS);
+            return if writes { self.primary_refusal() } else { None };
         }
         let is_stale = self.refuses_stale_data() && !flags.contains(CommandFlags::STALE);
         if replica.is_read_only && writes {

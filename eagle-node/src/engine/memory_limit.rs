@@ -105,6 +105,14 @@ impl ShardEngine {
         }
     }
 
+    /// Publishes this core's usage once if there is no limit, which would keep it current.
+    pub(crate) fn publish_unlimited_usage(&mut self) {
+        if self.config.maxmemory == 0 {
+            let usage = CoreUsage { bytes: self.shard.memory_bytes(), ..self.memory.published };
+            self.shared.budget.replace(std::mem::replace(&mut self.memory.published, usage), usage);
+        }
+    }
+
     /// The part of `maxmemory` for data. With tiering, no physical budget covers the program.
     fn data_limit(&self, maxmemory: u64) -> u64 {
         if self.shard.is_tiered() {

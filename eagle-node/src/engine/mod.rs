@@ -60,6 +60,7 @@ use crate::{
     },
     origin::{CoreId, TurnTime},
     shared::SharedState,
+    shared::replication::replicas::CopyState,
 };
 
 /// A shard with its locks, its durability and its replication stream.
@@ -93,6 +94,10 @@ pub struct ShardEngine {
     pub(crate) sync_mode: SyncMode,
     /// What the replies that promise no sync wait for.
     durability_min: DurabilityLevel,
+    single_copy: replication::single_copy::SingleCopyGate,
+    /// How it treats writes as the primary of a failover group.
+    pub(crate) copy_state: CopyState,
+    pub(crate) has_begun_refusing: bool,
     /// The progress of recovery after startup.
     pub(crate) recovery: RecoveryPhase,
     /// Whether any core of the node is still loading.
@@ -158,6 +163,9 @@ impl ShardEngine {
             is_durable: commit != CommitMode::Volatile,
             sync_mode: config.sync(),
             durability_min: DurabilityLevel::Written,
+            single_copy: <_>::default(),
+            copy_state: CopyState::Normal,
+            has_begun_refusing: false,
             recovery: shard.load_progress().map_or(RecoveryPhase::Open, |_| RecoveryPhase::Loading),
             is_node_loading: shared.loading.is_loading(),
             flushed_watermarks: DurableWatermarks::all_at(position),

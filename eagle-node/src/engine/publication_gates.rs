@@ -204,6 +204,15 @@ impl PublicationGates {
         self.end(GateOwner::Transaction(conn));
     }
 
+    /// Gives the next message of a client's transaction new numbers.
+    pub(crate) fn end_runs(&mut self, conn: ConnId) {
+        if let Some(&(_, number)) = self.open.iter().find(|it| it.0 == GateOwner::Transaction(conn))
+        {
+            let gate = self.get(number);
+            gate.last_run = gate.runs.len();
+        }
+    }
+
     /// The owners that have not ended.
     pub(crate) fn open_owners(&self) -> SmallVec<GateOwner, 4> {
         self.open.iter().map(|it| it.0).collect()

@@ -115,6 +115,16 @@ impl FeatureVersion {
         self.formats().cluster >= 4
     }
 
+    /// Whether the topology has the settings of a failover group.
+    pub(crate) fn allows_group_settings(self) -> bool {
+        self.formats().cluster >= 4
+    }
+
+    /// Whether the topology records the slots that were taken without their keys.
+    pub(crate) fn allows_taken_slots(self) -> bool {
+        self.formats().cluster >= 4
+    }
+
     /// Whether nodes tell each other of lost pub/sub messages.
     pub(crate) fn allows_loss_notices(self) -> bool {
         self.formats().cluster >= 4

@@ -394,6 +394,8 @@ impl CoreLoop {
                 && self.core.is_quiescent_for(purpose)
             {
                 *is_counted = true;
+                // A handover compares it with the limits of the replicas.
+                self.core.engine.publish_unlimited_usage();
                 pause.count_quiescent(id);
             }
         }

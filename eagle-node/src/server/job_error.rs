@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::upgrade::FinalizeError;
+use super::{following::FollowingError, upgrade::FinalizeError};
 use crate::{
     acl::AuthorChanged,
     cluster::{
@@ -62,4 +62,6 @@ pub(super) enum JobError {
     Sharing(SharingError),
     #[error("{0}")]
     Finalize(FinalizeError),
+    #[error("{0}")]
+    Following(#[from] FollowingError),
 }

@@ -9,13 +9,18 @@ use std::sync::{Arc, Mutex, PoisonError, atomic::Ordering, mpsc::Sender};
 
 use eagle_resp::RespValue;
 
-use super::{job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings, upgrade};
+use super::{
+    following, job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings, upgrade,
+};
 use crate::{
     client::{LoopbackListeners, connection::ServerConnection, tls_proxy},
     cluster::{
         ClusterChangeError,
         driver::ClusterHandle,
-        migration::{SlotMigrator, empty_check::change_if_empty, migrate_command::migrate},
+        migration::{
+            SlotMigrator, empty_check::change_if_empty, error::MigrationError,
+            migrate_command::migrate,
+        },
         sharing,
     },
     config::{Config, rewrite, users},
@@ -74,8 +79,10 @@ impl SubmittedJob {
             let result = settings.apply(configure).map(|()| 0).map_err(JobError::ConfigSet);
             return send_result(&reply_to, settings.waker, command_id, result);
         }
-        // A shared password cannot be taken back, so the directives that may fail come first.
-        if let JobTask::Share(SharedChange::SetPassword(configure)) = &task
+        // A shared change cannot be taken back, so the directives that may fail come first.
+        if let JobTask::Share(
+            SharedChange::SetPassword(configure) | SharedChange::SetDirectives(configure),
+        ) = &task
             && Config::needs_runtime(&configure.pairs())
             && let [_, others] = configure.split_password()
             && let Err(error) = settings.apply(&others).map_err(JobError::ConfigSet)
@@ -129,6 +136,8 @@ fn run_blocking_job(
             let cluster = context.cluster.as_ref().ok_or(JobError::NoCluster)?;
             return sharing::share(shared, cluster, change).map_err(JobError::Sharing);
         }
+        JobTask::Follow(source) => following::follow(shared, context, source)?,
+        JobTask::TakeOver => following::take_over(shared, context)?,
         JobTask::FinalizeUpgrade => {
             upgrade::finalize(shared, context.cluster.as_deref()).map_err(JobError::Finalize)?;
         }
@@ -232,6 +241,9 @@ fn change_cluster(
         && let Some(migrator) = &context.migrator
         && let Err(reason) = migrator.send_libraries(*to, &mut Arc::default())
     {
+        if matches!(reason, MigrationError::LibraryDiffers { .. }) {
+            return Err(ClusterChangeError::Refused(format!("ERR The slot stays: {reason}")));
+        }
         tracing::warn!("Node {to} has not got the function libraries of this node: {reason}");
     }
     match cluster.submit_change(cluster_change.clone()) {
@@ -286,11 +298,13 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         JobTask::ChangeIndexDefinitions(argv) => {
             return Ok(index_definitions::change(shared, argv.as_args())?);
         }
-        JobTask::MarkFlush(enclosing) => {
-            index_definitions::mark_flush(shared, *enclosing);
+        JobTask::MarkFlush(kind) => {
+            index_definitions::mark_flush(shared, *kind);
             Ok(())
         }
-        JobTask::StoreIndexDefinitions => return Ok(index_definitions::store_current(shared)?),
+        JobTask::StoreIndexDefinitions(id) => {
+            return Ok(index_definitions::store_current(shared, *id)?);
+        }
         JobTask::ConfigSet(_)
         | JobTask::Offload(_)
         | JobTask::ReplicaOf { .. }
@@ -299,6 +313,8 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         | JobTask::QueryNodes(_)
         | JobTask::Cluster(_)
         | JobTask::Share(..)
+        | JobTask::Follow(_)
+        | JobTask::TakeOver
         | JobTask::FinalizeUpgrade
         | JobTask::ImportSlots { .. }
         | JobTask::AwaitSlotMigration(_)
@@ -306,28 +322,7 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
             unreachable!("these are not file jobs")
         }
         JobTask::RewriteConfigFile { include_defaults } => {
-            let mut config = (*config).clone();
-            // A deferred `REPLICAOF` counts, although it is not applied yet.
-            if let Some(next) = config.replica.pending_primary.take() {
-                config.replica.primary = next;
-            }
-            if config.cluster.has_control_plane() {
-                // The cluster determines the node's primary.
-                config.replica.primary.clear();
-            }
-            let rewritten = rewrite::rewrite_file(&config, *include_defaults);
-            let moved = config.launch.data_dir.as_ref().filter(|dir| **dir != config.working_dir);
-            if let (Ok(()), Some(dir)) = (&rewritten, moved) {
-                tracing::warn!(
-                    "'dir' was saved as '{dir}', because CONFIG SET does not move the pools"
-                );
-            }
-            rewritten.map(|()| record_rewritten_role(shared, &config.replica.primary)).map_err(
-                |reason| {
-                    tracing::warn!("CONFIG REWRITE of {} failed: {reason}", config.config_file);
-                    JobError::RewriteConfig(reason)
-                },
-            )
+            rewrite_config(shared, *include_defaults)
         }
         JobTask::SaveUsers => users::save(&config).map_err(|error| {
             tracing::warn!("the users could not be written to {}: {error}", config.aclfile);
@@ -336,11 +331,41 @@ fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobErro
         JobTask::ChangeLibraries(change, enclosing) => {
             functions::change(shared, change, *enclosing).map_err(JobError::Libraries)
         }
-        JobTask::CommitLibraries => functions::commit_change(shared).map_err(JobError::Libraries),
+        JobTask::CommitLibraries(id) => {
+            functions::commit_change(shared, *id).map_err(JobError::Libraries)
+        }
         JobTask::LoadUsers(author) => shared.change_config(|current| {
             author.check(&current.acl)?;
             users::load(current).map_err(JobError::LoadUsers)
         }),
     };
     done.map(|()| 0)
+}
+
+fn rewrite_config(shared: &SharedState, include_defaults: bool) -> Result<(), JobError> {
+    let mut config = Config::clone(&shared.config().1);
+    // A deferred `REPLICAOF` counts, although it is not applied yet.
+    if let Some(next) = config.replica.pending_primary.take() {
+        config.replica.primary = next;
+    }
+    if config.cluster.has_control_plane() {
+        // The cluster determines the node's primary.
+        config.replica.primary.clear();
+    }
+    rewrite::rewrite_file(&config, include_defaults).map_err(|reason| {
+        tracing::warn!("CONFIG REWRITE of {} failed: {reason}", config.config_file);
+        JobError::RewriteConfig(reason)
+    })?;
+    if let Some(dir) = config.launch.data_dir.as_ref().filter(|dir| **dir != config.working_dir) {
+        tracing::warn!("'dir' was saved as '{dir}', because CONFIG SET does not move the pools");
+    }
+    record_rewritten_role(shared, &config.replica.primary);
+    if !config.cluster.is_failover_group() {
+        return Ok(());
+    }
+    shared.change_config(|current| {
+        let mut changed = current.clone();
+        changed.record_rewritten(&config);
+        Ok(changed)
+    })
 }

@@ -7,7 +7,8 @@ use std::{
 };
 
 use super::{
-    MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart, shutdown::ShutdownProgress,
+    MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode, restart, settings::ProcessSettings,
+    shutdown::ShutdownProgress,
 };
 use crate::{
     audit::AuditTimer,
@@ -36,6 +37,7 @@ impl ServerNode {
         let (mut trimmer, mut monitor) = (HeapTrimmer::default(), MemoryMonitor::new(last_refresh));
         let mut tls_reloader = TlsReloader::new(last_refresh);
         let mut audit_timer = AuditTimer::new(last_refresh);
+        let mut maxclients = 0;
         while exited_cores < self.cores {
             let limit = PROBE_INTERVAL.min(self.supervisor.ping_interval());
             match self.next_event(limit.min(shutdown.wait_limit()), &mut monitor) {
@@ -53,6 +55,8 @@ impl ServerNode {
                 last_refresh = Instant::now();
                 host::refresh(&self.handles.shared);
                 self.report_progress();
+                let settings = ProcessSettings { handles: &self.handles, waker: &self.waker };
+                settings.follow_maxclients(&mut maxclients);
                 self.check_pool_names();
                 self.extend_stop_timeout(&shutdown);
                 trimmer.poll(&self.handles.shared);

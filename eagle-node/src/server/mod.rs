@@ -29,6 +29,7 @@
 //! cores as clients. `shared.config()` returns a version number and the configuration.
 
 mod core_thread;
+mod following;
 mod http;
 mod job_error;
 pub(crate) mod jobs;
@@ -369,7 +370,7 @@ impl ServerNode {
                     .job_context
                     .cluster
                     .as_ref()
-                    .map(|cluster| cluster.publish_sender()),
+                    .map(|cluster| cluster.publisher.sender.clone()),
                 loopback: listener,
             };
             self.spawn_core(args)
@@ -395,9 +396,9 @@ impl ServerNode {
             self.start_import(move |loopback, shared| {
                 start::run_import(&plan, loopback, shared).map_err(import_error)
             })?;
-        } else if plan.recovers_flush {
-            self.start_import(|loopback, shared| {
-                index_definitions::recover_flush(loopback, shared).map_err(import_error)
+        } else if let Some(kind) = plan.unfinished_flush {
+            self.start_import(move |loopback, shared| {
+                index_definitions::recover_flush(loopback, shared, kind).map_err(import_error)
             })?;
         }
         let primary = self.handles.shared.config().1.replica.primary.clone();

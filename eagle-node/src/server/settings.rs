@@ -83,6 +83,17 @@ impl ProcessSettings<'_> {
         entered.map(Some).map_err(|error| set_error("dir", SetFailure::System(errno_of(&error))))
     }
 
+    /// Follows a `maxclients` that the node has got from its failover group since it was `known`.
+    pub(super) fn follow_maxclients(&self, known: &mut u32) {
+        let (_, config) = self.handles.shared.config();
+        if std::mem::replace(known, config.maxclients) < config.maxclients
+            && config.cluster.is_failover_group()
+            && let Err(error) = self.raise_open_files(&config)
+        {
+            tracing::warn!("This node cannot have the 'maxclients' of its group: {error}");
+        }
+    }
+
     /// Raises the limit of open files for this configuration's clients.
     fn raise_open_files(&self, next: &Config) -> Result<(), ConfigSetError> {
         // Each core may listen on a TCP and a TLS port per address, and on the Unix socket.

@@ -501,6 +501,7 @@ impl ServerNode {
         if shutdown.is_link_drained {
             self.save_replication_state();
         }
+        self.job_context.cluster.iter().for_each(|cluster| cluster.publisher.finish());
         if let Some(backup) = &self.backup {
             let timeout = self.shutdown_timeout().max(DRAIN_MIN);
             self.supervisor.notify_stopping(timeout);

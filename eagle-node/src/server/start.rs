@@ -310,12 +310,13 @@ pub(super) fn open_pools(
     } else if pool_set.is_some() {
         remove_sync_snapshot(dir);
     }
-    if plan.recovers_flush {
+    if plan.unfinished_flush.is_some() {
         loading.begin_import(0, now.unix.0);
     }
     let (mut pools, mut run_id) = (Vec::from_iter((0..cores).map(|_| None)), 0);
     if let Some(pool_set) = pool_set {
         functions::recover_change(config)?;
+        index_definitions::recover_change(config)?;
         run_id = pool_set.begin_run(config, &plan, pool_id)?;
         let shard = core_config(CoreId(0), config, params, None).shard;
         let layout = (params, &config.colocated_patterns[..]);

@@ -276,11 +276,6 @@ impl LoadingProgress {
         has_all.then(|| self.decision.get_or_init(decide))
     }
 
-    /// Whether the loaded pools have ended with this transaction, and recovery has applied it.
-    pub(crate) fn has_applied(&self, id: TransactionId) -> bool {
-        self.decision.get().is_some_and(|decision| decision.has_applied(id))
-    }
-
     /// Records that a core has finished loading, with this many keys.
     pub(crate) fn finish_core(&self, core: CoreId, keys: u64, unix_ms: u64) {
         if let Some(core) = self.cores.get(core.index())

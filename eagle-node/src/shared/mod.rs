@@ -125,6 +125,8 @@ pub struct SharedState {
     pub pool_usage: Arc<eagle_shard::memory::pool_limit::NodePoolUsage>,
     /// The cores' progress in loading their pools (the shards' log files).
     pub loading: LoadingProgress,
+    /// The progress of a group's primary with the snapshot of its source.
+    pub(crate) source_loading: LoadingProgress,
     /// How far their pools are written and synced.
     pub pool_positions: pool_positions::PoolPositions,
     /// Determines which transactions no crash can roll back.
@@ -396,6 +398,7 @@ impl SharedState {
             scrub_progress: Vec::new(),
             hot_keys_until_us: AtomicU64::new(0),
             publication_numbers: std::sync::OnceLock::new(),
+            source_loading: <_>::default(),
         }
     }
 

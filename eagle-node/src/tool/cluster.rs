@@ -353,7 +353,8 @@ fn format_status(
     let feature_version = status.topology.feature_version();
     let is_up = |node| !status.unreachable.contains_key(&node);
     let is_fault_tolerant = status.topology.is_fault_tolerant(&status.voters, &is_up);
-    let warnings = status.topology.placement_warnings(&status.voters);
+    let mut warnings = status.topology.placement_warnings(&status.voters);
+    warnings.extend(status.topology.setting_warnings());
     if is_json {
         let report =
             StatusReport { status, feature_version, releases, is_fault_tolerant, warnings };
@@ -374,6 +375,9 @@ fn format_status(
         }
         Some(name) => writeln!(text, "group    {name}"),
     };
+    if let Some((host, port)) = status.topology.settings().source.split_once(' ') {
+        let _ = writeln!(text, "follows  {host}:{port}");
+    }
     let _ = writeln!(text, "features version {feature_version}");
     text += &format_releases(status, releases);
     if let Some(reason) = &status.stop_reason {

@@ -8,6 +8,7 @@ mod arguments;
 mod backup;
 mod check;
 mod cluster;
+mod compare;
 mod doctor;
 mod generate;
 mod help;
@@ -56,6 +57,9 @@ enum ToolCommand {
     /// Inspects a backup, or restores it into a folder or, with --into, a live server.
     #[command(subcommand, after_help = backup::HELP_NOTES)]
     Backup(backup::BackupAction),
+    /// Compares the keys and functions of two servers, such as a Redis and its successor.
+    #[command(after_help = "Exit code 0: equal, 1: different, 2: no answer.")]
+    Compare(compare::CompareArgs),
     /// Prints the annotated default configuration, the man page, or shell completions.
     Generate {
         /// The file to print.
@@ -134,6 +138,7 @@ fn execute(words: &[String]) -> ToolResult {
         ToolCommand::Upgrade(action) => upgrade::run(&action),
         ToolCommand::Snapshot(action) => snapshot::run(&action),
         ToolCommand::Backup(action) => backup::run(&action),
+        ToolCommand::Compare(args) => compare::run(&args),
         ToolCommand::Generate { what } => Ok((generate::run(what), 0)),
     }
 }

@@ -81,6 +81,13 @@ impl Topology {
             TopologyEntry::SetUsers { base_version, users, is_configured } => {
                 self.set_users(*base_version, users, *is_configured)
             }
+            TopologyEntry::SetDirectives { values, configured } => {
+                self.set_directives(values, configured)
+            }
+            TopologyEntry::SetSource { source } => {
+                self.set_source(source);
+                Ok(())
+            }
             TopologyEntry::LoadScript { source, list_id } => self.load_script(source, *list_id),
             TopologyEntry::FlushScripts { list_id } => {
                 self.flush_scripts(*list_id);
@@ -247,6 +254,7 @@ impl Topology {
         self.epoch = self.epoch.saturating_add(1);
         self.groups.insert(number, ReplicaGroup::new(group, node.id, self.epoch));
         self.group_index.invalidate();
+        self.record_new_owner(slots, None, Some(node.id));
         self.slots.assign(slots, Some(number));
         Ok(())
     }
@@ -254,7 +262,9 @@ impl Topology {
     fn insert_node(&mut self, node: &TopologyNode) {
         let mut node = node.clone();
         node.addresses.limit_to(self.feature_version);
-        self.nodes.insert(node.id, node);
+        if let Some(earlier) = self.nodes.insert(node.id, node) {
+            self.forget_replaced_values(&earlier);
+        }
     }
 
     fn forget_node(&mut self, node: NodeId) -> Result<(), TopologyError> {
@@ -270,6 +280,7 @@ impl Topology {
         self.leave_group(node)?;
         let removed = self.nodes.remove(&node).expect("it is a member");
         self.remember_former_member(&removed);
+        self.forget_replaced_values(&removed);
         self.cancel_key_migrations(node);
         Ok(())
     }
@@ -306,6 +317,7 @@ impl Topology {
             });
         }
         self.check_not_migrating(slots.iter(), to)?;
+        self.record_new_owner(slots, from, to);
         self.slots.assign(slots, number);
         for slot in slots.iter() {
             self.key_migrations.remove(&slot.get());

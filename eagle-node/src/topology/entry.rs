@@ -8,7 +8,7 @@
 use eagle_shard::slot::SlotId;
 use serde::{Deserialize, Serialize};
 
-use super::{GroupId, MigrationId, NodeId, SlotMigration, SlotSet, TopologyNode};
+use super::{DirectiveValues, GroupId, MigrationId, NodeId, SlotMigration, SlotSet, TopologyNode};
 use crate::release::FeatureVersion;
 
 /// An entry with a request ID, so that a retry is applied only once.
@@ -138,6 +138,18 @@ pub enum TopologyEntry {
         users: Vec<(String, Option<String>)>,
         /// See [`super::SharedUser::is_configured`].
         is_configured: bool,
+    },
+    /// Directives are changed for a failover group. This entry and the next need feature version 4.
+    SetDirectives {
+        /// Their values, which may be the defaults.
+        values: DirectiveValues,
+        /// See [`super::NodeSettings::configured`].
+        configured: DirectiveValues,
+    },
+    /// A failover group follows another server.
+    SetSource {
+        /// Its host and port, or empty for none.
+        source: String,
     },
     /// A script is shared.
     LoadScript {
@@ -323,6 +335,9 @@ pub enum TopologyError {
          script, and 14 MB with all indexes"
     )]
     TooLargeToShare,
+    /// The value of a directive exceeds its size limit.
+    #[error("ERR A setting of a failover group may have 4 KB at most")]
+    ValueTooLong,
     /// The joining node's release does not support this feature version.
     #[error("ERR The other nodes have feature version {0}: a new node needs their release")]
     OlderRelease(FeatureVersion),

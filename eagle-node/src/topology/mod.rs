@@ -24,6 +24,7 @@ mod moves;
 mod node_key;
 mod placement;
 mod replicas;
+mod settings;
 mod sharing;
 mod slots;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use self::{
     moves::{MigrationAttempt, SlotMigration},
     node_key::{NodeKey, NodePublicKey},
     placement::PlacementStep,
+    settings::{DirectiveValues, GroupSettings, NodeSettings, SharedSetting},
     sharing::{SharedScripts, SharedUser, SharedUsers, decode_bytes, encode_bytes},
     slots::SlotSet,
 };
@@ -80,6 +82,8 @@ pub struct Topology {
     users: Arc<SharedUsers>,
     #[serde(default, skip_serializing_if = "SharedScripts::are_new")]
     scripts: SharedScripts,
+    #[serde(default, skip_serializing_if = "GroupSettings::are_empty")]
+    settings: Arc<GroupSettings>,
     /// Atomic slot migrations.
     #[serde(default, skip_serializing_if = "moves::SlotMoves::is_empty")]
     #[serde(rename = "moves")]
@@ -158,6 +162,9 @@ pub struct NodeEndpoints {
     /// Where clients find it, if that is elsewhere. `None` before feature version 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_clients: Option<Box<ClientEndpoints>>,
+    /// Its values of the group's directives. `None` in a cluster, and before feature version 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<Arc<NodeSettings>>,
 }
 
 /// The `cluster-announce-client-*` directives of a node. Empty or 0 where one is not set.
@@ -196,6 +203,7 @@ impl NodeEndpoints {
     pub(crate) fn limit_to(&mut self, version: crate::release::FeatureVersion) {
         self.public_key.take_if(|_| !version.allows_node_keys());
         self.for_clients.take_if(|_| !version.allows_client_endpoints());
+        self.settings.take_if(|_| !version.allows_group_settings());
     }
 
     /// The port at which clients find a slot.

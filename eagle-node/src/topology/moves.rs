@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use eagle_shard::slot::SlotId;
 use serde::{Deserialize, Serialize};
 
-use super::{GroupId, MigrationId, NodeId, SlotSet, Topology, TopologyError};
+use super::{GroupId, MigrationId, NodeId, SlotSet, Topology, TopologyEntry, TopologyError};
 
 /// A migration of slots to another group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,9 @@ struct LeftoverSlots {
     #[serde(rename = "mark")]
     added_version: u64,
     slots: SlotSet,
+    /// Those among them that were taken without their keys, which then exist nowhere else.
+    #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
+    taken: SlotSet,
 }
 
 /// All migrations, and the slots of which groups may have leftover keys.
@@ -67,24 +70,25 @@ pub(super) struct SlotMoves {
     active: Vec<SlotMigration>,
     #[serde(rename = "left")]
     leftovers: BTreeMap<GroupId, LeftoverSlots>,
+    /// The slots without an owner that each group had last. It keeps their keys for their return.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    released: BTreeMap<GroupId, SlotSet>,
 }
 
 impl SlotMoves {
     pub(super) fn is_empty(&self) -> bool {
-        self.active.is_empty() && self.leftovers.is_empty()
+        self.active.is_empty() && self.leftovers.is_empty() && self.released.is_empty()
     }
 
     fn add_leftovers(&mut self, group: GroupId, slots: &SlotSet, added_version: u64) {
         let leftovers = self.leftovers.entry(group).or_default();
-        *leftovers = LeftoverSlots {
-            added_version,
-            slots: leftovers.slots.iter().chain(slots.iter()).collect(),
-        };
+        (leftovers.added_version, leftovers.slots) = (added_version, leftovers.slots.with(slots));
     }
 
     fn remove_leftovers(&mut self, group: GroupId, slots: &SlotSet) {
         if let Some(leftovers) = self.leftovers.get_mut(&group) {
             leftovers.slots = leftovers.slots.without(slots);
+            leftovers.taken = leftovers.taken.without(slots);
         }
     }
 }
@@ -104,6 +108,58 @@ impl Topology {
         }
         let leftovers = self.slot_migrations.leftovers.get(&self.group_of(node)?.id)?;
         Some((&leftovers.slots, leftovers.added_version))
+    }
+
+    /// Whether another node has taken a slot from this node's group without its keys.
+    #[must_use]
+    pub fn was_taken_from(&self, node: NodeId, slot: SlotId) -> bool {
+        let leftovers =
+            self.group_of(node).and_then(|it| self.slot_migrations.leftovers.get(&it.id));
+        leftovers.is_some_and(|leftovers| leftovers.taken.contains(slot))
+    }
+
+    /// Whether an entry gives a node slots whose leftover keys it is about to delete.
+    pub(crate) fn awaits_cleanup(&self, entry: &TopologyEntry) -> bool {
+        let is_left =
+            |node, slot| self.leftover_slots_of(node).is_some_and(|it| it.0.contains(slot));
+        match entry {
+            TopologyEntry::IfUsers { entry, .. } => self.awaits_cleanup(entry),
+            TopologyEntry::SlotImporting { slot, importer, .. } => is_left(*importer, slot.0),
+            TopologyEntry::SlotAssign { slots, to: Some(to), .. } => {
+                slots.iter().any(|slot| is_left(*to, slot))
+            }
+            _ => false,
+        }
+    }
+
+    /// Records that slots change their owner outside of a migration. The keys that their last owner
+    /// still has become leftovers once another group has the slots.
+    pub(super) fn record_new_owner(
+        &mut self,
+        slots: &SlotSet,
+        from: Option<NodeId>,
+        to: Option<NodeId>,
+    ) {
+        if !self.feature_version.allows_taken_slots() {
+            return;
+        }
+        let [from, to] = [from, to].map(|node| Some(self.group_of(node?)?.id));
+        let moves = &mut self.slot_migrations;
+        if let Some(from) = from {
+            let released = moves.released.entry(from).or_default();
+            *released = released.with(slots);
+        }
+        let Some(to) = to else { return };
+        for (group, released) in std::mem::take(&mut moves.released) {
+            let rest = released.without(slots);
+            let taken = released.without(&rest);
+            if group != to && !taken.is_empty() {
+                moves.add_leftovers(group, &taken, self.version + 1);
+                let leftovers = moves.leftovers.get_mut(&group).expect("it was just added");
+                leftovers.taken = leftovers.taken.with(&taken);
+            }
+            moves.released.extend((!rest.is_empty()).then_some((group, rest)));
+        }
     }
 
     /// The primary of the group with this ID.
@@ -272,6 +328,7 @@ impl Topology {
         moves.leftovers.retain(|group, leftovers| {
             !leftovers.slots.is_empty() && self.primary_of(*group).is_some()
         });
+        moves.released.retain(|group, _| self.primary_of(*group).is_some());
         self.slot_migrations = moves;
     }
 }

@@ -192,9 +192,10 @@ impl Topology {
         nodes.find(|node| !node.addresses.reads_shared_state()).map(|node| node.id)
     }
 
-    /// Adopts the users and scripts of another topology.
+    /// Adopts the users, scripts and settings of another topology.
     pub fn copy_shared_state(&mut self, other: &Self) {
         (self.users, self.scripts) = (Arc::clone(&other.users), other.scripts.clone());
+        self.settings = Arc::clone(&other.settings);
     }
 
     /// Adopts the users that commands had changed in a backup, with their versions.

@@ -39,6 +39,12 @@ impl SlotSet {
         self.ranges().any(|range| range.contains(&slot.get()))
     }
 
+    /// These slots and the others.
+    #[must_use]
+    pub fn with(&self, others: &Self) -> Self {
+        self.iter().chain(others.iter()).collect()
+    }
+
     /// These slots without the others.
     #[must_use]
     pub fn without(&self, others: &Self) -> Self {

@@ -150,7 +150,7 @@ impl SimReplication {
         replica: &mut SimNode,
         file: &SnapshotFile,
     ) -> Result<(usize, ConnId), String> {
-        let conn = replica.connect_as(0, PeerAddr::Internal { holds_locks: false });
+        let conn = replica.connect_as(0, PeerAddr::INTERNAL);
         let mut emit = |args: &[&[u8]]| {
             replica.send(conn, &encode(args));
             self.requests += 1;

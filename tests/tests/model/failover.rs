@@ -134,7 +134,7 @@ fn a_primary_that_is_replaced_during_a_transaction_can_still_write() {
     let mut sim = SimNode::with_config(params, config);
     let shared = sim.cores[0].shared().clone();
     shared.replicas.set_generation(1);
-    let at = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
+    let at = sim.connect_as(0, PeerAddr::INTERNAL);
     sim.run_until(500, |_| false);
     sim.stalled[1] = true;
     for args in [&[&b"MULTI"[..]][..], &[b"INCR", b"{a}1"], &[b"INCR", b"{a}2"], &[b"EXEC"]] {
@@ -149,7 +149,7 @@ fn a_primary_that_is_replaced_during_a_transaction_can_still_write() {
     shared.change_config(make_replica).expect("nothing refuses it");
     sim.run_until(500, |_| false);
     sim.stalled[1] = false;
-    let at = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
+    let at = sim.connect_as(0, PeerAddr::INTERNAL);
     assert_eq!(sim.request(at, &["INCR", "{a}1"]), RespValue::Integer(2));
 }
 

@@ -15,6 +15,8 @@ use std::{
 use eagle_resp::RespValue;
 use eagle_tests::{
     clock::TestClock,
+    cluster::{LONG_TIMEOUT, text},
+    group_ports::{GroupWithPorts, call_once},
     oracles,
     ports::free_port,
     process::{ServerProcess, eagledb_path, run_eagledb},
@@ -342,6 +344,36 @@ fn a_server_is_replicated_and_replaced_without_a_lost_write() {
         expect_ok(&mut local, &["REPLICAOF", "NO", "ONE"]);
         expect_ok(&mut local, &["SET", "a", "1"]);
         assert_eq!(replication_field(&mut local, "role"), "master");
+    }
+}
+
+#[test]
+#[ignore = "needs Redis"]
+fn a_group_follows_a_server_and_takes_over_under_writes() {
+    // Each node then has all that the server has acknowledged, and the server stays paused.
+    for binary in [oracles::redis8(), oracles::valkey9()] {
+        let other =
+            ServerProcess::start(&binary, &["--save", "", "--repl-diskless-sync-delay", "0"]);
+        fill(&mut RawClient::connect(other.address()));
+        let group = GroupWithPorts::start(&[&LONG_TIMEOUT[..], &["--shards", "2"]].concat());
+        let primary = &group.nodes[group.wait_until_in_sync()].process;
+        let (mut local, address) = (RawClient::connect(primary.address()), other.address());
+        let writer = thread::spawn(move || {
+            let counts = (0..).map_while(|_| call_once(address, &["INCR", "count"]).ok());
+            counts.inspect(|_| thread::sleep(Duration::from_millis(2))).last()
+        });
+        expect_ok(&mut local, &["REPLICAOF", "127.0.0.1", &other.port().to_string()]);
+        wait_until("it takes over", primary, || {
+            text(&send_command(&mut local, "REPLICAOF TAKE OVER")) == "OK"
+        });
+        for node in &group.nodes {
+            let servers = [address, node.process.address()].map(|it| it.to_string());
+            let (code, report) = run_eagledb(&["compare", &servers[0], &servers[1]]);
+            assert!(code == 0 && report.contains("differences: 0"), "{report}");
+        }
+        drop(other);
+        let acknowledged = writer.join().expect("a writer");
+        assert_eq!(Some(send_command(&mut local, "INCRBY count 0")), acknowledged);
     }
 }
 

@@ -199,18 +199,16 @@ fn no_message_comes_between_those_of_a_transaction() {
 }
 
 #[test]
-fn a_transaction_gets_its_own_message_only_if_it_was_subscribed_then() {
-    // It is delivered after the transaction, whose subscription has changed twice by then.
+fn a_transaction_gets_no_message_from_before_its_subscription() {
+    // Both messages are delivered after the transaction, which is subscribed by then.
     let node = node_with_events("");
     let [mut client, mut other, ..] = connect_four(&node);
     other.call(&["SUBSCRIBE", "room"]);
-    let lines =
-        "PUBLISH room 1\r\nSUBSCRIBE room\r\nPUBLISH room 2\r\nUNSUBSCRIBE\r\nPUBLISH room 3";
+    let lines = "PUBLISH room 1\r\nSUBSCRIBE room\r\nPUBLISH room 2";
     client.write(format!("MULTI\r\n{lines}\r\nEXEC\r\n").as_bytes()).expect("it reads");
-    (0..7).for_each(|_| drop(client.reply().expect("a reply")));
-    assert_eq!([(); 3].map(|()| next(&mut other)[1].clone()), ["1", "2", "3"]);
+    (0..5).for_each(|_| drop(client.reply().expect("a reply")));
+    assert_eq!([(); 2].map(|()| next(&mut other)[1].clone()), ["1", "2"]);
     assert_eq!(next(&mut client), ["message", "2"]);
-    assert_eq!(text(&client.call(&["PING"])), "PONG");
 }
 
 fn is_closed(error: &std::io::Error) -> bool {

@@ -375,7 +375,8 @@ fn a_crash_keeps_a_library_only_with_the_writes_of_its_transaction() {
         let node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", shards]);
         let sum = RawClient::connect(node.address()).call(&["FCALL", "add", "1", "n", "1"]);
         assert_eq!(sum, RespValue::Integer(if moment == 0 { 1 } else { 12 }), "{shards} {moment}");
-        assert!(!dir.path().join("eagle.functions-pending").exists());
+        let names = fs::read_dir(dir.path()).expect("a folder").flatten().map(|it| it.file_name());
+        assert_eq!(names.filter(|name| name.to_string_lossy().contains("pending")).count(), 0);
     }
 }
 

@@ -77,6 +77,25 @@ pub(crate) struct NodeHost {
     shards: u8,
     /// What `CONFIG SET` has set since it got its configuration. `None` is not judged.
     pub settings: BTreeMap<String, Option<String>>,
+    /// Those of them that hold for its group, and so until its file has another value.
+    pub group_settings: BTreeSet<String>,
+    /// The lines of that file. `None` after `CONFIG REWRITE`.
+    pub config: Option<Vec<String>>,
+}
+
+impl NodeHost {
+    /// Forgets the settings that a start with this configuration ends.
+    fn record_config(&mut self, lines: &[String]) {
+        let lines = Vec::from_iter(lines.iter().flat_map(|it| it.lines()).map(String::from));
+        let before = self.config.replace(lines.clone());
+        self.group_settings.retain(|name| {
+            let sets_it = |line: &&String| line.split(' ').next() == Some(name);
+            before
+                .as_ref()
+                .is_some_and(|it| it.iter().filter(sets_it).eq(lines.iter().filter(sets_it)))
+        });
+        self.settings.retain(|name, value| value.is_none() || self.group_settings.contains(name));
+    }
 }
 
 pub(crate) struct WorldServers<'a> {
@@ -147,6 +166,8 @@ impl<'a> WorldServers<'a> {
                 is_old: recipe.has("previous-release"),
                 shards: 0,
                 settings: BTreeMap::new(),
+                group_settings: BTreeSet::new(),
+                config: None,
                 follows: (recipe.shape() == REPLICAS && nth > 0).then(|| rng.usize(..nth)),
                 node,
             }
@@ -399,7 +420,7 @@ impl<'a> WorldServers<'a> {
         }
         let lines = [self.shared_config.clone(), drawn, self.required_config(index)].concat();
         self.node(index).write_config(&lines);
-        self.hosts[index].settings.retain(|_, value| value.is_none());
+        self.hosts[index].record_config(&lines);
         self.trace(format!("n{index}: configured with {}", lines.join("; ").replace('\n', "; ")));
         self.start_as_configured(index);
     }
@@ -674,29 +695,6 @@ impl<'a> WorldServers<'a> {
             it.revoked.retain_mut(|login| login.call("PING").is_some());
             it.revoked.is_empty()
         })
-    }
-
-    /// Waits until the loss of any one node can be survived.
-    pub(crate) fn await_redundancy(&mut self) -> RuleResult {
-        if self.recipe.has("trust-in-ready") || self.recipe.shape() & (SINGLE | REPLICAS) != 0 {
-            return Ok(());
-        }
-        // A replaced node is listed until its successor has taken its place.
-        let has_voters = |node: &NodeProcess, count: usize| {
-            let health = http::get_as(
-                loopback(node.admin_port()),
-                "/health",
-                &format!("default:{PASSWORD}"),
-            );
-            let health = health.map(|it| it.body).unwrap_or_default();
-            health.matches("\"votes\"").count() == count
-                && health.matches("\"votes\": true").count() >= 3
-        };
-        self.wait_until("there are too few voters", |it| {
-            it.hosts.iter().all(|host| has_voters(&host.node, it.hosts.len()))
-        })?;
-        // A change of voters has two steps. A later entry commits only after both.
-        self.insist(0, &format!("SCRIPT LOAD return({})", now()))
     }
 }
 

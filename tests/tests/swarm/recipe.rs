@@ -113,7 +113,6 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
     ("busy-scripts", ALL, 15),
     ("backup", ALL, 15),
     ("default-pipeline-order", ALL, 50),
-    ("trust-in-ready", GROUP | CLUSTERS, 50),
     ("forced-failover", WITH_FAILOVER, 70),
     // The model.
     ("redis", ALL, 20),
@@ -130,8 +129,6 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
     ),
     ("shards compaction-rules", "a linked series gets TRYAGAIN"),
     ("forced-failover", "a read that is waiting can see a write that the failover drops"),
-    ("handover primary-port", "a client that reads late loses replies"),
-    ("trust-in-ready", "a new node is ready before it votes"),
 ];
 
 /// Ingredients that the test cannot combine, in the same form.

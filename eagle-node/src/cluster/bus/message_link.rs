@@ -12,7 +12,7 @@ use std::{
     io::ErrorKind,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -47,6 +47,7 @@ const TRANSIT_TIME_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 struct QueueState {
     unsent_bytes: AtomicU64,
+    is_writing: AtomicBool,
     written_frames: AtomicU64,
     /// No message that was published later is lost. `None` if the other node knows of all losses.
     last_loss: Mutex<Option<Instant>>,
@@ -88,6 +89,12 @@ impl MessageLink {
         };
         tokio::spawn(task.run());
         Self { to, bus, frames: sender, state, stalled_at: None }
+    }
+
+    /// Whether its frames are written or lost. They wait while the node is unreachable.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.state.unsent_bytes.load(Ordering::Relaxed) == 0
+            && !self.state.is_writing.load(Ordering::Relaxed)
     }
 
     /// Queues a frame. Waits for space as long as the other node reads.
@@ -187,8 +194,11 @@ impl LinkTask {
             {
                 newest = newest.max(Some(at));
                 let send = write_frame(&mut output, &frame, &self.bus.traffic);
+                self.state.is_writing.store(true, Ordering::Relaxed);
+                let is_sent = matches!(timeout(SEND_TIMEOUT, send).await, Ok(Ok(())));
+                self.state.is_writing.store(false, Ordering::Relaxed);
                 // If the node is elsewhere now, this connection may lead to another one.
-                if !matches!(timeout(SEND_TIMEOUT, send).await, Ok(Ok(())))
+                if !is_sent
                     || fallback.is_some() && fallback != self.bus.addresses.actual_address(&self.to)
                 {
                     break true;

@@ -5,7 +5,13 @@
 //! older release, which closes a link on a frame of unknown kind, keeps receiving Raft messages.
 //! `LoopbackListeners` opens in-process client connections to this node's own cores.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    iter::{from_fn, once},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use eagle_resp::{encode, value::frame_len};
@@ -36,20 +42,27 @@ const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the topology.
 const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Sends the cores' published messages to all other nodes, forever.
+/// Sends the cores' published messages to all other nodes. An empty batch says that the cores have
+/// exited. It then returns once the links have written the rest.
 pub(crate) async fn broadcast_published(
     mut published: UnboundedReceiver<BroadcastBatch>,
     bus: BusOptions,
     shared: Arc<SharedState>,
 ) {
     let (mut version, mut me, mut others) = (u64::MAX, None, Vec::new());
-    let (mut links, mut order) = (BTreeMap::new(), BroadcastOrder::default());
+    let (mut links, mut order, mut is_ending) = (BTreeMap::new(), BroadcastOrder::default(), false);
     loop {
         let Some(commands) = order.take_due() else {
-            shared.cluster.traffic.set_blocked(order.bytes_len());
-            let Some(batch) = published.recv().await else { return };
-            order.add(batch);
-            std::iter::from_fn(|| published.try_recv().ok()).for_each(|batch| order.add(batch));
+            if is_ending && !order.skip_gap() {
+                break;
+            } else if !is_ending {
+                shared.cluster.traffic.set_blocked(order.bytes_len());
+                let Some(first) = published.recv().await else { break };
+                for batch in once(first).chain(from_fn(|| published.try_recv().ok())) {
+                    is_ending |= batch.is_empty();
+                    order.add(batch);
+                }
+            }
             continue;
         };
         shared.cluster.traffic.set_blocked(0);
@@ -74,6 +87,9 @@ pub(crate) async fn broadcast_published(
         }
         // Frees the space that the core reserved in the bounded queue.
         shared.cluster.traffic.unqueue(bytes);
+    }
+    while !links.values().all(MessageLink::is_flushed) {
+        sleep(TOPOLOGY_POLL_INTERVAL).await;
     }
 }
 

@@ -116,7 +116,8 @@ impl HandoverDriver {
         let view = self.shared.cluster.view().ok_or(HandoverError::NoReplica)?;
         let default = HandoverRequest::to(find_target(&view, request.target.as_ref())?);
         let drain_timeout_ms = request.timeout.map_or(default.drain_timeout_ms, as_ms);
-        self.run(HandoverRequest { drain_timeout_ms, is_forced: request.is_forced, ..default })
+        let is_forced = request.is_forced;
+        self.run(HandoverRequest { drain_timeout_ms, is_forced, may_evict: is_forced, ..default })
     }
 
     /// Starts a handover to a replica, because this node has a damaged key.
@@ -125,7 +126,7 @@ impl HandoverDriver {
         let (driver, mut request) = (self.clone(), HandoverRequest::to(Some(target)));
         if self.shared.integrity.protects_replica.load(Ordering::Relaxed) {
             // No write can finish, because that replica acknowledges nothing.
-            (request.is_forced, request.drain_timeout_ms) = (true, 0);
+            (request.is_forced, request.may_evict, request.drain_timeout_ms) = (true, true, 0);
         }
         let work = move || {
             if let Err(reason) = driver.run(request) {

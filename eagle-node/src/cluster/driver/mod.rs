@@ -20,7 +20,9 @@ mod actions;
 mod handover;
 mod health_checks;
 mod heartbeats;
+mod own_indexes;
 mod pool_report;
+mod publisher;
 mod reconcile;
 mod recover_command;
 pub(crate) mod seed_survey;
@@ -50,6 +52,8 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
+use self::publisher::MessagePublisher;
+pub(crate) use self::publisher::PublishSender;
 use self::{
     handover::HandoverDriver,
     health_checks::HealthChecks,
@@ -71,7 +75,7 @@ use super::{
         frame::BusFrame,
         links::{BusLinks, unix_ms},
         listener,
-        relay::{self, InboundRelay},
+        relay::InboundRelay,
         search::{NodeQueryError, PendingSearch, SearchCallback, SearchClient},
     },
     failover::position_file::PositionRecorder,
@@ -79,6 +83,7 @@ use super::{
 };
 use crate::{
     client::LoopbackListeners,
+    cluster::settings::SettingsSync,
     cluster::{
         ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, NodeAddress, NodeStatus,
         PrimaryLease, RaftTuning, RpcError, StateWrite, StoreError, WaiterId,
@@ -90,7 +95,6 @@ use crate::{
     },
     os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError, threads::spawn_named},
     replication::replica::{ReplicaController, cluster_role::RoleTracker, read_synced_group},
-    shared::cluster::broadcast::BroadcastBatch,
     shared::{SharedState, replication::failover::FailoverRequest, shutdown::ShutdownState},
     topology::{NodeId, TopologyNode},
 };
@@ -114,9 +118,6 @@ const MESSAGE_BATCH_MAX: usize = 64;
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the transfer of Raft leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
-
-/// Queues published messages for the other nodes. It never blocks.
-pub(crate) type PublishSender = UnboundedSender<BroadcastBatch>;
 
 /// Reports the result of a client's change.
 pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), ClusterChangeError>) + Send>;
@@ -171,7 +172,7 @@ pub(crate) struct ClusterHandle {
     /// The options for connections to other nodes.
     pub(crate) bus: BusOptions,
     events: Sender<ControlEvent>,
-    publish_sender: PublishSender,
+    pub(crate) publisher: MessagePublisher,
     searches: UnboundedSender<PendingSearch>,
     /// Hands the primary's role over to a replica.
     handover: HandoverDriver,
@@ -183,21 +184,18 @@ pub(crate) struct ClusterHandle {
     pub(crate) position_recorder: Option<Arc<PositionRecorder>>,
 }
 
-/// Spawns the tasks that relay published messages, send searches and accept connections. Returns
-/// the queues of the first two.
+/// Spawns the tasks that send searches and accept connections. Returns the queue of the first.
 fn spawn_bus_tasks(
     runtime: &tokio::runtime::Runtime,
     listeners: (u16, Vec<TcpListener>),
     bus: &BusOptions,
     events: &Sender<ControlEvent>,
     inbound: &InboundRelay,
-) -> (PublishSender, UnboundedSender<PendingSearch>) {
-    let ((publish_sender, published), (searches, search_receiver)) =
-        (unbounded_channel(), unbounded_channel());
-    runtime.spawn(relay::broadcast_published(published, bus.clone(), Arc::clone(&inbound.shared)));
+) -> UnboundedSender<PendingSearch> {
+    let (searches, search_receiver) = unbounded_channel();
     runtime.spawn(SearchClient::new(bus.clone(), inbound.clone()).serve(search_receiver));
     runtime.spawn(listener::serve_port(listeners, bus.clone(), events.clone(), inbound.clone()));
-    (publish_sender, searches)
+    searches
 }
 
 /// Runs the control plane on its own thread.
@@ -265,6 +263,7 @@ impl ClusterHandle {
             lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
             users: UserSync::new(shared),
+            settings: SettingsSync::default(),
             reconcile: ReconcileState::new(&config).map_err(StartError::File)?,
         };
         cluster_thread.start_pool_check();
@@ -289,12 +288,12 @@ impl ClusterHandle {
         loopback: &Arc<LoopbackListeners>,
     ) -> std::io::Result<Self> {
         let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: state.shared.clone() };
-        let (publish_sender, searches) =
+        let searches =
             spawn_bus_tasks(&runtime, (state.port, listeners), &state.bus, &state.events, &inbound);
         Ok(Self {
             bus: state.bus.clone(),
             events: state.events.clone(),
-            publish_sender,
+            publisher: MessagePublisher::start(&state.bus, &state.shared)?,
             searches,
             handover: state.handover.clone(),
             shared: inbound.shared,
@@ -309,11 +308,6 @@ impl ClusterHandle {
         if let Err(error) = self.searches.send(PendingSearch { requests, on_result }) {
             (error.0.on_result)(Err(NodeQueryError::ShuttingDown));
         }
-    }
-
-    /// The queue through which cores forward published messages.
-    pub(crate) fn publish_sender(&self) -> PublishSender {
-        self.publish_sender.clone()
     }
 
     /// From now on the replica controller follows the topology.
@@ -394,6 +388,7 @@ struct ClusterThread {
     lease: PrimaryLease,
     checks: HealthChecks,
     users: UserSync,
+    settings: SettingsSync,
     reconcile: ReconcileState,
 }
 
@@ -588,6 +583,9 @@ impl ClusterThread {
                 // Lets the links send now, so that the other nodes write in parallel with this one.
                 tokio::task::yield_now().await;
             }
+            if let Some(joined) = &ready.write.new_log {
+                own_indexes::set_aside(&self.shared, joined);
+            }
             let started_us = self.clock.mono_us();
             if let Err(reason) = self.persist(&ready.write).await {
                 self.control_plane.stop(&reason.to_string());
@@ -680,8 +678,9 @@ impl ClusterThread {
     /// node is not taking part in Raft.
     fn publish_view(&mut self, is_active: bool) {
         let mut view = self.control_plane.view();
-        // The users come first, so that a new primary has them when it learns of its election.
+        // These come first, so that a new primary has them when it learns of its election.
         self.sync_users();
+        self.settings.adopt(&self.shared, &view.topology);
         self.publish_members();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         let requested_us = self.lease.renew(self.control_plane.last_lease_tick());

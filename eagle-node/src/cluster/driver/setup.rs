@@ -27,7 +27,7 @@ use crate::{
     },
     release::FeatureVersion,
     shared::SharedState,
-    topology::{ClientEndpoints, NodeEndpoints, NodeId, NodeKey},
+    topology::{ClientEndpoints, NodeEndpoints, NodeId, NodeKey, NodeSettings},
 };
 
 /// The offset of the cluster port from the client port.
@@ -131,6 +131,10 @@ pub(super) fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) ->
         // It is in the state file.
         public_key: None,
         for_clients: (for_clients != ClientEndpoints::default()).then(|| Box::new(for_clients)),
+        settings: config.cluster.is_failover_group().then(|| {
+            let configured = config.launch.configured.clone();
+            NodeSettings { configured, current: config.current_group_values() }.into()
+        }),
     };
     let learns_host = announce_config.ip.is_empty();
     LocalNode { incarnation, addresses, learns_host, ..LocalNode::default() }

@@ -49,6 +49,12 @@ pub enum HandoverError {
     /// No replica can take over, or this node is not the primary.
     #[error("ERR No replica is in sync")]
     NoReplica,
+    /// The replica has a lower memory limit, which the data exceeds.
+    #[error(
+        "ERR The new primary would evict keys, because its 'maxmemory' is lower. Set that on the \
+         primary for all nodes"
+    )]
+    WouldEvict,
     /// No replica has the requested address.
     #[error("ERR FAILOVER target HOST and PORT is not a replica.")]
     UnknownTarget,
@@ -66,6 +72,8 @@ pub struct HandoverRequest {
     pub drain_timeout_ms: u64,
     /// It continues if they have not finished by then, and does not fail.
     pub is_forced: bool,
+    /// The group would fail over anyway, so the next primary may have a lower memory limit.
+    pub may_evict: bool,
     /// How long it waits for an in-sync replica, before it pauses writes.
     pub candidate_timeout_ms: u64,
 }
@@ -78,6 +86,7 @@ impl HandoverRequest {
             target,
             drain_timeout_ms: DRAIN_TIMEOUT_MS,
             is_forced: false,
+            may_evict: false,
             candidate_timeout_ms: 0,
         }
     }
@@ -89,6 +98,7 @@ impl HandoverRequest {
         let candidate_timeout_ms = timeout_ms.min(CANDIDATE_TIMEOUT_MS);
         has_live_replica(view).then(|| Self {
             is_forced: true,
+            may_evict: true,
             candidate_timeout_ms,
             ..Self::to(None)
         })
@@ -110,6 +120,8 @@ pub struct HandoverInput<'a> {
     pub offset: u64,
     /// The offset that the link to a primary has received. `None` while it is down.
     pub link_offset: Option<u64>,
+    /// The memory that the data takes.
+    pub used_bytes: u64,
 }
 
 impl<'a> HandoverInput<'a> {
@@ -126,6 +138,7 @@ impl<'a> HandoverInput<'a> {
             in_sync_count: replicas.in_sync_count(),
             offset: replicas.offset(),
             link_offset: link.is_up().then(|| link.status().received_offset),
+            used_bytes: shared.budget.used_bytes(),
         }
     }
 }
@@ -194,12 +207,13 @@ fn has_live_replica(view: &ClusterView) -> bool {
         .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
 }
 
-/// The in-sync replica that takes over if the request names none, preferably a healthy one.
-fn choose_candidate(view: &ClusterView) -> Option<NodeId> {
+/// The in-sync replica that takes over if the request names none, preferably one that is healthy,
+/// and that is not among those which `would_evict`.
+fn choose_candidate(view: &ClusterView, would_evict: &[NodeId]) -> Option<NodeId> {
     let in_sync = own_group_if_primary(view)?.in_sync.iter().copied();
     in_sync
         .filter(|node| is_candidate(view, *node))
-        .min_by_key(|node| view.links[node].is_unhealthy)
+        .min_by_key(|node| (view.links[node].is_unhealthy, would_evict.contains(node)))
 }
 
 /// The target of `FAILOVER`: the live replica at this host and port, or `None` for any.
@@ -254,7 +268,8 @@ impl HandoverMachine {
         let is_late = now_ms >= self.deadline_ms;
         match self.phase {
             HandoverPhase::AwaitingCandidate => {
-                let is_ready = input.in_sync_count > 0 && choose_candidate(input.view).is_some();
+                let is_ready =
+                    input.in_sync_count > 0 && choose_candidate(input.view, &[]).is_some();
                 if is_ready || is_late || !has_live_replica(input.view) {
                     self.actions.push_back(HandoverAction::PauseWrites);
                     self.phase = HandoverPhase::Draining;
@@ -291,10 +306,14 @@ impl HandoverMachine {
         if !is_quiescent && !self.request.is_forced {
             return self.finish(Err(HandoverError::WritesTimedOut));
         }
-        let target = self.request.target.or_else(|| choose_candidate(view));
+        let would_evict = view.topology.nodes_that_would_evict(view.me, input.used_bytes);
+        let target = self.request.target.or_else(|| choose_candidate(view, &would_evict));
         let Some((node, group)) = target.zip(own_group_if_primary(view)) else {
             return self.finish(Err(HandoverError::NoReplica));
         };
+        if would_evict.contains(&node) && !self.request.may_evict {
+            return self.finish(Err(HandoverError::WouldEvict));
+        }
         // The cluster rejects a target that is out of sync by then. This node may not learn of the
         // election, and serve reads until its lease ends.
         let (primary_epoch, is_forced, have_leases_ended) = (group.primary_epoch, false, false);

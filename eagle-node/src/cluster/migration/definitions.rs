@@ -21,7 +21,7 @@ impl SlotMigrator {
     /// Sends this node's libraries to a migration target, unless they equal those `sent` before.
     ///
     /// # Errors
-    /// The target does not respond.
+    /// The target does not respond, or has another version of a library.
     pub(crate) fn send_libraries(
         &self,
         to: NodeId,
@@ -33,9 +33,7 @@ impl SlotMigrator {
         }
         let view = self.shared.cluster.view().ok_or(MigrationError::NoCluster)?;
         let (mut target, _) = self.connect_to(&view, to)?;
-        // Clients of the target's own slots rely on its versions.
-        let replaces = view.topology.slots_of(to).is_empty();
-        load_libraries(&mut target, &libraries, replaces)?;
+        load_libraries(&mut target, &libraries, sent)?;
         *sent = libraries;
         Ok(())
     }
@@ -60,20 +58,19 @@ impl SlotMigrator {
     }
 }
 
-/// Loads the libraries that the target lacks. With `replaces`, also those that differ there.
+/// Loads the libraries that the target lacks. It replaces only versions that were `sent` to it.
 fn load_libraries(
     target: &mut ServerConnection,
     libraries: &LibrarySet,
-    replaces: bool,
+    sent: &LibrarySet,
 ) -> Result<(), MigrationError> {
     let listed = target.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?;
     for library in libraries.iter() {
         let name = &library.name;
         match source_of(&listed, name) {
             Some(source) if source == library.source => continue,
-            Some(_) if !replaces => {
-                tracing::warn!("The target of a migration keeps its own library '{name}'");
-                continue;
+            Some(source) if !sent.iter().any(|it| source == it.source) => {
+                return Err(MigrationError::LibraryDiffers { name: name.to_string() });
             }
             _ => {}
         }

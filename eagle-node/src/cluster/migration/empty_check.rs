@@ -87,6 +87,9 @@ fn count_keys(listeners: &LoopbackListeners, slot: Option<SlotId>) -> Result<i64
     };
     match reply.map_err(failed)? {
         RespValue::Integer(keys) => Ok(keys),
+        RespValue::Error(line) => {
+            Err(EmptyCheckError::NotEmpty { reply: String::from_utf8_lossy(&line).into_owned() })
+        }
         other => Err(EmptyCheckError::UnexpectedReply(other)),
     }
 }

@@ -31,6 +31,10 @@ pub(crate) enum MigrationError {
     TargetRejected { reply: String },
     #[error("the target says '{reply}' to a library")]
     LibraryRejected { reply: String },
+    #[error("the target has another library '{name}'. Load the same one on all primaries")]
+    LibraryDiffers { name: String },
+    #[error("'{}' cannot be written: {error}", .path.display())]
+    SetAside { path: std::path::PathBuf, error: io::Error },
     /// A loopback connection, or what reads from it, cannot be set up or has failed.
     #[error("this node does not answer itself: {0}")]
     Loopback(io::Error),
@@ -153,7 +157,7 @@ impl MigrateCommandError {
 /// client.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EmptyCheckError {
-    /// There are keys. The caller has chosen the reply.
+    /// There are keys, or the count was refused. This is the reply.
     #[error("{reply}")]
     NotEmpty { reply: String },
     #[error("ERR this node does not answer itself: {0}")]

@@ -37,6 +37,7 @@ mod definitions;
 pub(crate) mod empty_check;
 pub(crate) mod error;
 mod interrupted;
+mod lost_keys;
 pub(crate) mod migrate_command;
 mod rebalance;
 pub mod slot_filter;

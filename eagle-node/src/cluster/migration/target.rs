@@ -17,6 +17,7 @@ use super::{
     SlotMigrator, VIEW_POLL_INTERVAL, VIEW_TIMEOUT,
     context::AttemptId,
     error::MigrationError,
+    lost_keys,
     rebalance::TopologyStability,
     target_machine::{TargetAction, TargetEvent, TargetMachine},
 };
@@ -116,6 +117,9 @@ impl TargetDriver<'_> {
                 ShardedLoader::open(listeners, false)?.wait_for_earlier_writes()?;
             }
             TargetAction::ListKeys(slots) => return self.list_keys(&slots),
+            TargetAction::SetAside(keys, version) => {
+                lost_keys::set_aside(self.local()?, &shared.config().1, (&keys, version))?;
+            }
             TargetAction::DeleteKeys(keys) => {
                 let names = keys.iter().map(Vec::as_slice);
                 let argv: Vec<&[u8]> = [&b"DEL"[..]].into_iter().chain(names).collect();
@@ -164,11 +168,15 @@ impl TargetDriver<'_> {
     }
 
     fn call_local(&mut self, argv: &[&[u8]]) -> Result<RespValue, MigrationError> {
+        self.local()?.call(argv).map_err(MigrationError::Loopback)
+    }
+
+    fn local(&mut self) -> Result<&mut ServerConnection, MigrationError> {
         let failed = MigrationError::Loopback;
         let local = match self.local.take() {
             Some(local) => local,
             None => ServerConnection::loopback(self.migrator.listeners.connect(0).map_err(failed)?),
         };
-        self.local.insert(local).call(argv).map_err(failed)
+        Ok(self.local.insert(local))
     }
 }

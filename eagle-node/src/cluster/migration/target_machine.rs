@@ -22,6 +22,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use eagle_resp::RespValue;
+use eagle_shard::slot::SlotId;
 
 use super::{
     POLL_INTERVAL, RETRY_DELAY, VIEW_POLL_INTERVAL, VIEW_TIMEOUT,
@@ -43,6 +44,8 @@ pub enum TargetAction {
     AwaitEarlierWrites,
     /// List some keys of these slots. The result is [`TargetEvent::Listed`].
     ListKeys(SlotSet),
+    /// Save these keys in the file for this version of the topology.
+    SetAside(Vec<Vec<u8>>, u64),
     /// Delete these keys.
     DeleteKeys(Vec<Vec<u8>>),
     /// Make the cores accept keys of these slots from this attempt. This cannot fail.
@@ -155,7 +158,10 @@ impl TargetMachine {
     /// Handles the result of the last action.
     pub fn handle(&mut self, event: TargetEvent, context: &MigrationContext) {
         match (self.deletion.take(), event) {
-            (Some(deletion), TargetEvent::Failed(reason)) => self.fail(&deletion, reason, context),
+            (Some(deletion), TargetEvent::Failed(reason)) => {
+                self.actions.retain(|next| !matches!(next, TargetAction::DeleteKeys(_)));
+                self.fail(&deletion, reason, context);
+            }
             (deletion, _) if !self.actions.is_empty() => self.deletion = deletion,
             (Some(deletion), event) => self.continue_deletion(deletion, event, context),
             (None, _) => self.start_deletion(context),
@@ -220,6 +226,7 @@ impl TargetMachine {
         self.has_late_writes = false;
         let has_more = match (deletion.phase, event) {
             (_, TargetEvent::Listed { keys, has_more }) if !keys.is_empty() => {
+                self.actions.extend(set_aside(&keys, context));
                 self.actions.push_back(TargetAction::DeleteKeys(keys));
                 deletion.phase = DeletionPhase::Deleting { has_more };
                 self.deletion = Some(deletion);
@@ -262,6 +269,15 @@ impl TargetMachine {
             self.actions.push_back(TargetAction::ReportFailure(reason));
         }
     }
+}
+
+/// The action for those of the keys that exist nowhere else.
+fn set_aside(keys: &[Vec<u8>], context: &MigrationContext) -> Option<TargetAction> {
+    let view = context.primary_view()?;
+    let (_, version) = view.topology.leftover_slots_of(view.me)?;
+    let is_taken = |key: &&Vec<u8>| view.topology.was_taken_from(view.me, SlotId::of(key));
+    let taken = Vec::from_iter(keys.iter().filter(is_taken).cloned());
+    (!taken.is_empty()).then_some(TargetAction::SetAside(taken, version))
 }
 
 /// The slots of an attempt, if this node is its target.

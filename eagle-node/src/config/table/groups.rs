@@ -40,7 +40,7 @@ pub const GROUPS: &[DirectiveGroup] = &[
         "load-snapshot skip-unknown import-mode appenddirname appendfilename aof-*"),
     group("Replication", "replication.md", "repl* master* min-replicas-*"),
     group("Failover groups", "failover-groups.md",
-        "failover-group primary-port sentinel-* cluster-witness"),
+        "failover-group primary-port sentinel-* cluster-witness allow-single-copy"),
     group("Nodes of a cluster or failover group", "cluster.md",
         "cluster-* availability-zone deployment-name shard-ports"),
     group("Logs and monitoring", "monitoring.md",
@@ -68,16 +68,50 @@ impl DirectiveGroup {
         if matches!(row.field, ConfigField::DataType) {
             return self.title == DATA_TYPES;
         }
-        self.patterns.split(' ').any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => row.name.starts_with(prefix),
-            None => row.name == pattern,
-        })
+        matches_any(self.patterns, row.name)
+    }
+}
+
+/// The directives that belong to a node, also in a failover group: addresses, paths, secrets, its
+/// host, and its place among the others.
+const OF_NODE: &str = "port bind dir dbfilename tls-* tcp-* requirepass master* loglevel crash-* \
+    oom-* cgroup-* spin-us pool-size-max availability-zone replica-announce* replica-priority \
+    cluster-*";
+
+fn matches_any(patterns: &str, name: &str) -> bool {
+    patterns.split(' ').any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    })
+}
+
+impl DirectiveSpec {
+    /// Whether `CONFIG SET` on the primary of a failover group changes it for all nodes.
+    #[must_use]
+    pub fn is_of_group(&self) -> bool {
+        let is_of_node =
+            matches_any(OF_NODE, self.name) && self.name != "cluster-wait-for-replicas";
+        self.is_mutable && self.has_effect() && !is_of_node
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_secret_belongs_to_the_group() {
+        // The topology is stored and shown as plain text. Only the main thread can apply the
+        // others.
+        for row in TABLE.iter().filter(|row| row.is_of_group()) {
+            assert!(
+                !matches!(row.field, ConfigField::Redacted(_) | ConfigField::Requirepass),
+                "{}",
+                row.name
+            );
+            assert!(!row.protected && (!row.needs_runtime || row.name == "maxclients"));
+        }
+    }
 
     #[test]
     fn each_effective_directive_is_in_one_group() {

@@ -584,6 +584,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Whether clients of sentinel-port must log in as one of this node's users. With \
                'no', everybody who reaches it can read the addresses of the nodes, and only \
                SENTINEL FAILOVER needs a login."),
+    live("allow-single-copy", ValueFormat::Flag, "no",
+        ConfigField::Flag(field!(cluster.allows_single_copy)),
+        "let a group's primary write as usual without a replica")
+        .long("Whether the primary of a failover group acknowledges writes as usual while no \
+               replica is in sync. With 'no', it syncs each write if the group has one replica, \
+               and replies NOREPLICAS if it has more."),
     fixed("cluster-witness", ValueFormat::Flag, "no",
         ConfigField::Flag(field!(cluster.is_witness)),
         "vote in a failover group, and hold no data")

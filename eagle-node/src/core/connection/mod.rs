@@ -418,7 +418,7 @@ impl Session {
     /// locks, such as `MIGRATE`.
     #[inline]
     pub(crate) fn acts_for_lock_holder(&self) -> bool {
-        matches!(self.peer, PeerAddr::Internal { holds_locks: true })
+        matches!(self.peer, PeerAddr::LOCK_HOLDER)
     }
 
     /// Whether it uses TLS. Only known in cluster mode.

@@ -1,16 +1,16 @@
 //! Cluster-wide pub/sub: as in Redis, published messages reach the clients of all nodes.
 //!
 //! ```text
-//!  PUBLISH ─▶ broadcast action, each turn ─▶ the cluster thread ─▶ each other node's cluster thread
+//!  PUBLISH ─▶ broadcast action, each turn ─▶ the publisher thread ─▶ each other node's cluster thread
 //!                                                                                  │
 //!               subscribers there ◀─ a core ◀─ PUBLISH, as from a client ◀─────────┘
 //! ```
 //!
-//! - The messages of a node keep their order: the cluster thread sends them by their numbers, over
-//!   a single path to each node.
+//! - The messages of a node keep their order: the publisher thread sends them by their numbers,
+//!   over a single path to each node.
 //! - The reply counts the subscribers on this node.
-//! - Publishers wait while the cluster thread is behind. A node that has missed messages closes its
-//!   subscribers (`cluster::bus::message_link`).
+//! - Publishers wait while the publisher thread is behind. A node that has missed messages closes
+//!   its subscribers (`cluster::bus::message_link`).
 
 use crate::{
     core::{Core, connection::Session, event::CoreActions},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 impl Core {
-    /// Whether a message of this size must wait for the cluster thread. If so, stops the session.
+    /// Whether a message of this size must wait for the publisher thread. If so, stops the session.
     /// Messages from other nodes never wait, or two nodes could wait for each other.
     pub(crate) fn waits_for_cluster_bus(
         &mut self,

@@ -173,20 +173,23 @@ impl Core {
     #[inline]
     pub(crate) fn waits_for_event_order(&mut self, session: &mut Session) -> bool {
         let is_exec = session.transaction.as_ref().is_some_and(|it| it.is_exec());
-        let waits =
-            is_exec && session.replies.has_pending_effects() && self.publishes_command_events();
+        if !is_exec || !session.replies.has_pending_effects() {
+            return false;
+        }
+        let classes = self.ongoing.keyspace_events.notify_flags.classes();
+        let of_commands = classes - EventClass::EXPIRED - EventClass::EVICTED;
+        let waits = !of_commands.is_empty() && self.publishes_events();
         if waits {
             session.stop_reason = StopReason::AwaitsReplies;
         }
         waits
     }
 
-    /// Whether a client may get keyspace events that commands cause.
-    pub(super) fn publishes_command_events(&mut self) -> bool {
+    /// Whether a client may get keyspace events.
+    pub(super) fn publishes_events(&mut self) -> bool {
         let events = &mut self.ongoing.keyspace_events;
-        let of_commands = events.notify_flags.classes() - EventClass::EXPIRED - EventClass::EVICTED;
         events.subscriber_cores.refresh(&self.shared.keyspace_subscribers);
-        !of_commands.is_empty() && events.has_subscribers()
+        events.has_subscribers()
     }
 
     /// Handles events from another core or from this one.

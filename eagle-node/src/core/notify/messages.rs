@@ -16,7 +16,7 @@ use crate::{
         Core,
         connection::Session,
         moves::pins,
-        notify::tables::{PendingMessage, PendingPublication},
+        notify::tables::{PendingMessage, Subscription},
         rpc::{
             events::EVENTS_BYTES_MAX,
             link::ReportRequest,
@@ -24,7 +24,7 @@ use crate::{
         },
     },
     engine::publication_gates::{GateOwner, MessagePlace},
-    origin::CoreId,
+    origin::{ConnId, CoreId},
     shared::{client_memory::SharedCopy, subscribers::numbers::OTHER_NODES},
 };
 
@@ -49,7 +49,7 @@ impl Core {
             }
             return numbers.iter().map(|number| MessagePlace::single(*number)).collect();
         }
-        let may_join = !self.publishes_command_events();
+        let may_join = !self.publishes_events();
         let level = (self.engine.gates_publications())
             .then(|| self.engine.durability_level(session.options.durability));
         let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
@@ -122,30 +122,28 @@ impl Core {
     /// Delivers a message that has waited. The write of a lost one may or may not survive, so its
     /// receivers are closed instead.
     pub(super) fn publish_pending(&mut self, pending: PendingMessage, is_lost: bool) {
-        let PendingMessage { kind, args, shared, request, receivers } = pending;
+        let PendingMessage { kind, args, shared, request } = pending;
         let (channel, own) = (&args.as_args()[1], &args.as_args()[2]);
-        let receivers = receivers.unwrap_or_else(|| self.receivers(kind, channel));
         if is_lost {
-            return receivers.clients().for_each(|conn| self.kill_client(conn, false));
+            return self
+                .receivers(kind, channel)
+                .clients()
+                .for_each(|conn| self.kill_client(conn, false));
         }
         let message = shared.as_ref().map_or(own, |shared| shared.bytes());
-        let count = self.deliver_to(&receivers, (kind, channel, message), shared.clone());
+        let count = self.deliver_message(kind, channel, message, shared.clone());
         if let Some(request) = request {
             self.send_report(request, ReportPayload::Counts(vec![count]));
         }
     }
 
-    /// Records who gets the waiting messages, before a transaction changes its subscriptions. Other
-    /// commands wait for those messages, but its own wait for its end.
-    pub(crate) fn record_receivers(&mut self, session: &Session) {
-        if !session.keys_are_locked() {
-            return;
+    /// Keeps what was published so far from a new subscription. Any other `SUBSCRIBE` waits for
+    /// that, but one within a transaction cannot, because its own messages wait for its end.
+    pub(super) fn skip_earlier_publications(&mut self, conn: ConnId, subscription: Subscription) {
+        if !self.has_delivered_all() {
+            let first = self.shared.publication_numbers(self.cores).count(self.id);
+            self.ongoing.keyspace_events.late_subscriptions.push((first, conn, subscription));
+            self.engine.publication_gates.end_runs(conn);
         }
-        let mut pending = std::mem::take(&mut self.ongoing.keyspace_events.pending);
-        for message in pending.iter_mut().flatten().flat_map(PendingPublication::messages) {
-            let (kind, channel) = (message.kind, &message.args.as_args()[1]);
-            message.receivers.get_or_insert_with(|| self.receivers(kind, channel));
-        }
-        self.ongoing.keyspace_events.pending = pending;
     }
 }

@@ -58,7 +58,7 @@ impl MonitorState {
     ) {
         // The internal steps of a command are shown only as that command.
         if !spec.flags.intersects(CommandFlags::ADMIN | CommandFlags::SKIP_MONITOR)
-            && !matches!(session.peer, PeerAddr::Internal { holds_locks: true })
+            && !matches!(session.peer, PeerAddr::LOCK_HOLDER)
             && self.lines.len() <= EVENTS_BYTES_MAX
             && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
         {

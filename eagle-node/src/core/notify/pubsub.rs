@@ -122,6 +122,9 @@ impl Core {
                 self.shared.keyspace_subscribers.update(self.id, |count| count + 1);
             }
         }
+        if session.keys_are_locked() {
+            self.skip_earlier_publications(session.conn, (kind, name.clone()));
+        }
         // The core that the name hashes to counts the distinct names of all cores.
         if is_first {
             self.report_name_use(kind as u8, &name, true);
@@ -280,18 +283,12 @@ impl Core {
         kind: SubscriptionKind,
         channel: &[u8],
         message: &[u8],
-        shared: Option<Arc<SharedCopy>>,
-    ) -> u64 {
-        self.deliver_to(&self.receivers(kind, channel), (kind, channel, message), shared)
-    }
-
-    /// The same for these subscribers.
-    pub(super) fn deliver_to(
-        &mut self,
-        receivers: &MessageReceivers,
-        (kind, channel, message): (SubscriptionKind, &[u8], &[u8]),
         mut shared: Option<Arc<SharedCopy>>,
     ) -> u64 {
+        let mut receivers = self.receivers(kind, channel);
+        for (_, conn, subscription) in &self.ongoing.keyspace_events.late_subscriptions {
+            receivers.remove(*conn, subscription, (kind, channel));
+        }
         let name: &[u8] = if kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut count =
             self.push_to_clients(&receivers.by_channel, &[name, channel], message, &mut shared);

@@ -273,16 +273,6 @@ pub(super) enum PendingPublication {
     Dropped,
 }
 
-impl PendingPublication {
-    pub(super) fn messages(&mut self) -> &mut [PendingMessage] {
-        match self {
-            Self::Message(message) => std::slice::from_mut(message),
-            Self::Run(run) => &mut run.messages,
-            Self::Event(..) | Self::Dropped => &mut [],
-        }
-    }
-}
-
 /// The messages of a transaction that share a number, as far as they have arrived.
 #[derive(Debug, Default)]
 pub(super) struct PendingRun {
@@ -300,8 +290,6 @@ pub(super) struct PendingMessage {
     pub(super) shared: Option<Arc<SharedCopy>>,
     /// Gets the number of receivers, unless that was counted when it arrived.
     pub(super) request: Option<ReportRequest>,
-    /// Set if the subscriptions may have changed since it was published.
-    pub(super) receivers: Option<MessageReceivers>,
 }
 
 impl PendingMessage {
@@ -311,7 +299,7 @@ impl PendingMessage {
         shared: Option<Arc<SharedCopy>>,
         request: Option<ReportRequest>,
     ) -> Self {
-        Self { kind, args: args.into(), shared, request, receivers: None }
+        Self { kind, args: args.into(), shared, request }
     }
 }
 
@@ -323,6 +311,22 @@ pub(super) struct MessageReceivers {
 }
 
 impl MessageReceivers {
+    /// Removes a client's subscription from those that get a message on this channel.
+    pub(super) fn remove(
+        &mut self,
+        conn: ConnId,
+        own: &Subscription,
+        (kind, channel): (SubscriptionKind, &[u8]),
+    ) {
+        let is_pattern = own.0 == SubscriptionKind::Pattern;
+        let patterns = self.by_pattern.iter_mut().filter(|(name, _)| is_pattern && *name == own.1);
+        let named = (own.0 == kind && *own.1 == *channel).then_some(&mut self.by_channel);
+        patterns
+            .map(|(_, clients)| clients)
+            .chain(named)
+            .for_each(|all| all.retain(|it| *it != conn));
+    }
+
     /// Each client, once for each of its subscriptions.
     pub(super) fn clients(&self) -> impl Iterator<Item = ConnId> {
         let by_pattern = self.by_pattern.iter().flat_map(|(_, clients)| clients);
@@ -352,6 +356,8 @@ pub(crate) struct KeyspaceEvents {
     pub(super) pending: VecDeque<Option<PendingPublication>>,
     /// The bytes of the messages that have had to wait, since none was pending.
     pub(super) waiting_bytes: usize,
+    /// The subscriptions that only begin with the publication of this number, in ascending order.
+    pub(super) late_subscriptions: Vec<(u64, ConnId, Subscription)>,
     /// The last gate that each core has settled.
     settled: Vec<u64>,
     /// The clients whose next command waits until so many are delivered, in ascending order.
@@ -403,6 +409,9 @@ impl KeyspaceEvents {
 
     /// Counts the next one as delivered, and returns it if it was pending.
     pub(super) fn advance(&mut self) -> Option<PendingPublication> {
+        if !self.late_subscriptions.is_empty() {
+            self.late_subscriptions.retain(|(first, ..)| *first > self.delivered);
+        }
         self.delivered += 1;
         self.pending.pop_front().flatten()
     }

@@ -640,7 +640,7 @@ impl Core {
         });
         published.unwrap_or_else(|never| match never {});
         if is_first && self.shared.index_definitions_file.is_some() {
-            self.start_drop_job(&[], JobTask::StoreIndexDefinitions);
+            self.start_drop_job(&[], JobTask::StoreIndexDefinitions(None));
         }
     }
 }

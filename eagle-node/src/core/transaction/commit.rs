@@ -79,7 +79,7 @@ impl Core {
             session.transaction.as_mut().filter(|it| it.is_exec() && it.contents.count > 1)?;
         self.shared.libraries_file.as_ref()?;
         let id = self.engine.transaction_id(session.conn)?;
-        exec.has_pending_libraries = true;
+        exec.pending_libraries = Some(id);
         // Otherwise its writes might need no markers.
         self.enlist_shard(self.id, session.conn);
         Some(id)
@@ -134,8 +134,8 @@ impl Core {
             (session.conn, self.engine.durability_level(session.options.durability));
         let writers = self.engine.writers(conn).cloned().unwrap_or_default();
         let has_flushed = self.ongoing.flushing_client == Some(conn);
-        let has_libraries = session.transaction.as_ref().is_some_and(|it| it.has_pending_libraries);
-        if has_flushed || has_libraries || writers.iter().any(|shard| shard != self.id.0) {
+        let libraries = session.transaction.as_ref().and_then(|it| it.pending_libraries);
+        if has_flushed || libraries.is_some() || writers.iter().any(|shard| shard != self.id.0) {
             // They may have stored unwritten data of this shard, whose reads do not wait.
             if self.engine.gate.is_dirty(DurabilityLevel::Written)
                 && (session.replies.is_muted()
@@ -145,11 +145,11 @@ impl Core {
                 self.enlist_shard(self.id, conn);
             }
             // Their file is synced, so a power failure must not undo the writes either.
-            let durability = if has_libraries { DurabilityLevel::Synced } else { durability };
+            let durability = if libraries.is_some() { DurabilityLevel::Synced } else { durability };
             let meta = RequestMeta { durability, ..RequestMeta::internal(DEL) };
             let index = self.ongoing.fan_outs.add(conn, meta);
             let mut state = TransactionState::new(locks, true, TransactionWork::SessionRequests);
-            state.has_pending_libraries = has_libraries;
+            state.pending_libraries = libraries;
             if has_flushed {
                 return flush::commit_enclosing(self, index, state, now);
             }

@@ -65,8 +65,8 @@ pub(crate) struct TransactionState {
     pub(super) work: TransactionWork,
     /// Set for a flush that has yet to persist the definitions of the search indexes.
     flush: Option<FlushStep>,
-    /// It has changed the function libraries, which are stored after its commit.
-    pub(super) has_pending_libraries: bool,
+    /// Its ID if it has changed the function libraries, which are stored after its commit.
+    pub(super) pending_libraries: Option<eagle_pmem::TransactionId>,
 }
 
 /// The stage of a transaction.
@@ -104,7 +104,7 @@ impl TransactionState {
             stage,
             work,
             flush: None,
-            has_pending_libraries: false,
+            pending_libraries: None,
         })
     }
 
@@ -202,7 +202,7 @@ impl Core {
         if state.flush.is_some() {
             return self.continue_flush(index, Box::new(state), now);
         }
-        if state.has_pending_libraries {
+        if state.pending_libraries.is_some() {
             return self.commit_libraries(index, Box::new(state), now);
         }
         let fan_out = self.ongoing.fan_outs.remove(index as usize);

@@ -333,7 +333,7 @@ impl Core {
         for (part, core) in cores.iter().enumerate() {
             let mut context = *context;
             if let (Some(kind), Some(places)) = (message, &places) {
-                // The next command of a transaction may change its subscriptions.
+                // Messages that only this core needs must not overtake it.
                 if *core == self.id && places[part].is_in_run {
                     let count = self.publish_at(places[part], kind, args);
                     let fan_out = &mut self.ongoing.fan_outs[fan_out as usize];

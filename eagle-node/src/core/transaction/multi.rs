@@ -113,8 +113,8 @@ pub(crate) struct MultiState {
     replicating_command: Option<&'static CommandSpec>,
     /// Why `maxmemory` would have refused it at `EXEC`. That decides for all its scripts.
     memory_error: Option<WriteRefusal>,
-    /// It has changed the libraries, which are stored after its commit.
-    pub(super) has_pending_libraries: bool,
+    /// Its ID if it has changed the libraries, which are stored after its commit.
+    pub(super) pending_libraries: Option<eagle_pmem::TransactionId>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
     /// The client sent `ASKING` before it.
@@ -128,7 +128,7 @@ pub(crate) struct MultiState {
     /// The server was a primary when it started running.
     started_on_primary: bool,
     /// At that time there were too few replicas for its scripts to write.
-    lacks_replicas: bool,
+    write_refusal: Option<&'static str>,
     /// The next reply is suppressed (`CLIENT REPLY SKIP`).
     skips_next_reply: bool,
     /// Its `EXEC`, if `MONITOR` must show that at the end.
@@ -210,7 +210,8 @@ impl MultiState {
         self.stage = ExecStage::Running;
         self.started_on_primary = core.config.replica.is_primary();
         // A transaction that is certain to write was already admitted as a whole by `EXEC`.
-        self.lacks_replicas = !self.contents.is_certain_write() && core.engine.lacks_replicas();
+        self.write_refusal =
+            core.engine.primary_refusal().filter(|_| !self.contents.is_certain_write());
     }
 
     /// Whether `MONITOR` should show the next line. It does not repeat the lines from before a

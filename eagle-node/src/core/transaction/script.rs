@@ -107,7 +107,7 @@ pub struct ScriptRun {
     /// Slots were frozen for a migration when it started.
     started_during_freeze: bool,
     /// There were too few replicas for writes when it started.
-    pub(super) lacks_replicas: bool,
+    pub(super) write_refusal: Option<&'static str>,
     /// It has run for longer than `busy-reply-threshold`.
     pub(crate) busy_guard: Option<BusyScriptGuard>,
     /// The keys that it may use, unless all are locked for it.
@@ -459,7 +459,7 @@ impl Core {
                 false => self.config.replica.is_primary(),
             },
             started_during_freeze: has_frozen_slots(self),
-            lacks_replicas: self.script_lacks_replicas(session),
+            write_refusal: self.script_write_refusal(session),
             busy_guard: None,
             allowed_keys: AllowedKeys::new(scope, script_args, key_count),
             needs_restart: false,

@@ -16,7 +16,7 @@ use eagle_shard::{
 
 use crate::{
     core::{Core, call::NodeHandler, connection::Session, transaction::script_cache::ScriptSource},
-    engine::admission::{NO_REPLICAS, READ_ONLY_REPLICA},
+    engine::admission::READ_ONLY_REPLICA,
     script::{ScriptFlags, parse_shebang_flags},
     table,
 };
@@ -34,10 +34,11 @@ fn command_flags(declared: ScriptFlags) -> CommandFlags {
 }
 
 impl Core {
-    /// Whether a script that this session starts now has too few replicas to write.
-    pub(super) fn script_lacks_replicas(&self, session: &Session) -> bool {
-        !session.is_internal()
-            && session.transaction_lacks_replicas().unwrap_or_else(|| self.engine.lacks_replicas())
+    /// The error for the writes of a script that this session starts now, if the primary refuses
+    /// any.
+    pub(super) fn script_write_refusal(&self, session: &Session) -> Option<&'static str> {
+        let refusal = session.transaction_write_refusal();
+        refusal.unwrap_or_else(|| self.engine.primary_refusal()).filter(|_| !session.is_internal())
     }
 
     /// Checks `maxmemory` for a script that has not written. Within `EXEC`, that has decided.
@@ -56,7 +57,7 @@ impl Core {
         let flags = declared.map_or(CommandFlags::empty(), command_flags);
         if session.is_internal() || session.started_on_primary() {
             let writes = flags.contains(CommandFlags::WRITE);
-            return (writes && self.script_lacks_replicas(session)).then_some(NO_REPLICAS);
+            return self.script_write_refusal(session).filter(|_| writes);
         }
         self.server_state_error_for(flags)
     }
@@ -68,8 +69,8 @@ impl Core {
         spec: &CommandSpec,
     ) -> Option<&'static str> {
         let script = session.script.as_ref()?;
-        if spec.writes() && script.lacks_replicas && !script.is_read_only {
-            return Some(NO_REPLICAS);
+        if spec.writes() && script.write_refusal.is_some() && !script.is_read_only {
+            return script.write_refusal;
         }
         if spec.writes() && session.access.began_when_down {
             return Some(WRITE_WHEN_DOWN);

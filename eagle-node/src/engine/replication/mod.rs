@@ -19,6 +19,7 @@
 pub(crate) mod journal;
 pub(crate) mod local_keys;
 pub mod replica_gate;
+pub(crate) mod single_copy;
 
 use eagle_shard::{
     call::DbId,

@@ -25,6 +25,7 @@ use super::{
     in_sync::InSyncSet,
 };
 use crate::{
+    config::Config,
     engine::replication::StreamBatchId,
     import::files::unix_ms,
     origin::CoreId,
@@ -32,9 +33,14 @@ use crate::{
         SharedState,
         cluster::{ClusterView, PoolState},
         heartbeat::ServiceFault,
+        replication::replicas::CopyState,
     },
     topology::NodeId,
 };
+
+/// How long writes wait for a replica before they are refused. One that has just lost its link, or
+/// has just joined an empty group, is back by then.
+const REPLICA_WAIT_MS: u64 = 2_000;
 
 /// The replication thread's view of this node's group.
 #[derive(Debug)]
@@ -53,6 +59,8 @@ pub(super) struct GroupState {
     /// last, so they hold their replies.
     gate_generation: u64,
     gated_cores: BTreeSet<CoreId>,
+    /// Since when it has had none of the replicas that its writes need.
+    alone_since_ms: Option<u64>,
     started: Instant,
 }
 
@@ -67,6 +75,7 @@ impl GroupState {
             sync_requested_offset: 0,
             gate_generation: 0,
             gated_cores: BTreeSet::new(),
+            alone_since_ms: None,
             started,
         }
     }
@@ -296,6 +305,29 @@ impl ReplicationSource {
         }
     }
 
+    /// Publishes how a failover group's primary treats writes. Returns whether they need a replica.
+    fn update_copy_state(&mut self, config: &Config, now_ms: u64) -> bool {
+        let GroupState { in_sync, alone_since_ms, .. } = &mut self.group_state;
+        let group = &config.cluster;
+        let applies =
+            group.is_failover_group() && group.waits_for_replicas && !group.allows_single_copy;
+        let replicas = if applies { in_sync.sync_replica_count() } else { 0 };
+        let is_alone = in_sync.is_only_copy();
+        *alone_since_ms = (is_alone && replicas > 1).then(|| alone_since_ms.unwrap_or(now_ms));
+        let state = match *alone_since_ms {
+            Some(since_ms) if now_ms >= since_ms + REPLICA_WAIT_MS => CopyState::Refusing,
+            None if is_alone && replicas == 1 => CopyState::Syncing,
+            _ => CopyState::Normal,
+        };
+        if self.shared.replicas.set_copy_state(state) {
+            if state == CopyState::Refusing {
+                tracing::warn!("No replica is in sync, so this primary refuses writes");
+            }
+            (self.wake_cores)(None);
+        }
+        replicas > 1
+    }
+
     /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.
     pub(super) fn update_in_sync_set(&mut self) {
         self.refresh_group();
@@ -306,6 +338,8 @@ impl ReplicationSource {
             && self.group_state.pending_syncs.is_empty()
             && !is_new
         {
+            self.group_state.alone_since_ms = None;
+            self.shared.replicas.set_copy_state(CopyState::Normal);
             return;
         }
         let (now, end) = (self.now, self.backlog.end());
@@ -313,8 +347,9 @@ impl ReplicationSource {
         self.record_replica_acks(now_ms);
         self.protect_replicas(now_ms);
         let (_, config) = self.shared.config();
+        let needs_replica = self.update_copy_state(&config, now_ms);
         let group_state = &mut self.group_state;
-        let min_replicas = config.replica.min_replicas as usize;
+        let min_replicas = (config.replica.min_replicas as usize).max(needs_replica.into());
         // An earlier primary may serve for this long after it last renewed its lease.
         group_state.in_sync.extend_lease_ms(config.failover_timeout_ms() / 2);
         // A client that gets its reply without a replica must not see that replica as in sync in
@@ -325,8 +360,10 @@ impl ReplicationSource {
         }
         self.shared.replicas.set_in_sync(in_sync);
         let committed = group_state.in_sync.committed_offset(end, min_replicas);
-        let is_confirmed =
-            is_new && committed.is_some() && group_state.in_sync.is_sole_primary(now_ms);
+        // A new primary that has to wait for a replica serves reads meanwhile.
+        let has_all_writes =
+            committed.is_some() || needs_replica && group_state.in_sync.is_only_copy();
+        let is_confirmed = is_new && has_all_writes && group_state.in_sync.is_sole_primary(now_ms);
         if let Some(epoch) = epoch.filter(|_| is_confirmed) {
             // The replicas have caught up and the previous primary has stopped, so cores may serve.
             self.shared.cluster.confirm_election(epoch);

@@ -379,6 +379,11 @@ impl InSyncSet {
         !self.replicas.is_empty()
     }
 
+    /// How many replicas are meant to be in sync.
+    pub(super) fn sync_replica_count(&self) -> usize {
+        self.replicas.values().filter(|progress| !progress.is_async).count()
+    }
+
     /// How many replicas are in sync.
     pub(super) fn in_sync_count(&self) -> usize {
         self.members().count()
@@ -414,6 +419,11 @@ impl InSyncSet {
         self.client_acked_offset = self.client_acked_offset.max(all);
         self.last_committed = all;
         Some(all)
+    }
+
+    /// Whether no replica is in sync, and this node has begun to act as the primary.
+    pub(super) fn is_only_copy(&self) -> bool {
+        self.group.is_some() && self.initial_offset.is_some() && self.in_sync_count() == 0
     }
 
     /// The last result of [`Self::committed_offset`] since the election, or 0.

@@ -41,6 +41,7 @@ use crate::{
     },
     os::{allocator, temp_file},
     replication::rewind::PAYLOAD_PREFIX,
+    shared::SharedState,
     shared::replication::{data_set::DataSetRecord, key_list::decode_keys, primary_link::SyncKind},
 };
 
@@ -54,6 +55,9 @@ pub(super) fn full_sync(
     let config = link.context.shared.config().1;
     tracing::info!("Copying the data of {}", link.primary);
     let dir = config.data_dir();
+    if link.context.is_for_source {
+        return copy_source(link, connection, temp_file::create_in(dir)?, offset);
+    }
     if config.pool == PoolMode::None {
         return replace_data(link, connection, temp_file::create_in(dir)?, offset);
     }
@@ -65,6 +69,45 @@ pub(super) fn full_sync(
         remove_sync_snapshot(dir);
     }
     result
+}
+
+/// Replaces the data of a group with that of its source, by ordinary writes. The node keeps
+/// serving, and an interruption leaves a part of the keys until the next attempt.
+fn copy_source(
+    link: &mut PrimaryLink,
+    connection: &mut ServerConnection,
+    mut file: File,
+    offset: u64,
+) -> Result<(StreamSpool, SyncKind), LinkError> {
+    let (config, shared) = (link.context.shared.config().1, link.context.shared.clone());
+    let (bytes, kind) = receive(link, connection, &mut file, config.data_dir())?;
+    let spool = StreamSpool::start(connection, &shared, (0, offset))?;
+    check_snapshot(&link.context, &file, kind)?;
+    link.discard_stream(&config)?;
+    let mut loader = ShardedLoader::open(&link.context.listeners, config.import.skips_unknown)?;
+    loader.delete_all_data()?;
+    let (progress, name) = (&shared.source_loading, format!("{FULL_SYNC_MARKER}{}", link.primary));
+    progress.begin_import(bytes, unix_ms());
+    let options = LoadOptions { loading: progress, ..load_options(&shared, &config) };
+    let loaded = rdb::load(&file, Path::new(&name), &mut loader, options);
+    progress.end_import(0, unix_ms());
+    let loaded = loaded?;
+    loaded.refused.log_skipped();
+    tracing::info!("Copied {} keys of {}", loaded.keys, link.primary);
+    Ok((spool, kind))
+}
+
+fn load_options<'a>(shared: &'a SharedState, config: &Config) -> LoadOptions<'a> {
+    LoadOptions {
+        skips_unknown: config.import.skips_unknown,
+        may_evict: config.maxmemory_policy.evicts(),
+        ignores_checksums: !config.rdbchecksum,
+        // The primary decides when keys expire.
+        expires_before: 0,
+        loading: &shared.loading,
+        base_offset: 0,
+        buffer_bytes: shared.buffer_bytes_max(),
+    }
 }
 
 fn replace_data(
@@ -181,16 +224,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, kind: SyncKind) -> Result<u
     } else {
         loader.delete_all_data()?;
     }
-    let options = LoadOptions {
-        skips_unknown: config.import.skips_unknown,
-        may_evict: config.maxmemory_policy.evicts(),
-        ignores_checksums: !config.rdbchecksum,
-        // The primary decides when keys expire.
-        expires_before: 0,
-        loading: &link.context.shared.loading,
-        base_offset: 0,
-        buffer_bytes: link.context.shared.buffer_bytes_max(),
-    };
+    let options = load_options(&link.context.shared, &config);
     let loaded = rdb::load(file, Path::new(name), &mut loader, options)?;
     loaded.refused.log_skipped();
     if config.pool != PoolMode::None {

@@ -2,7 +2,7 @@
 
 use eagle_shard::types::TYPES;
 
-use super::{error::LinkError, link_machine::PrimaryHandshake};
+use super::{error::LinkError, link_machine::PrimaryHandshake, role::LinkContext};
 use crate::{
     client::connection::{ConnectionError, ServerConnection},
     config::{Config, PoolMode},
@@ -26,9 +26,10 @@ const REPORTED_VERSION: &[u8] = b"9.0.0";
 pub(super) fn introduce(
     connection: &mut ServerConnection,
     config: &Config,
-    shared: &SharedState,
+    context: &LinkContext,
     primary: &str,
 ) -> Result<Option<DataSetRecord>, LinkError> {
+    let shared = &context.shared;
     let target = shared.cluster.view().and_then(|view| member_at(&view, primary));
     connection.authenticate(config, target.and_then(|node| shared.cluster.login_password(node)))?;
     let uses_tls = config.replica.uses_tls && config.tls.port != 0;
@@ -52,11 +53,15 @@ pub(super) fn introduce(
         request.extend([b"capa", name.as_bytes()]);
     }
     connection.call_for_line(&request)?;
-    if config.cluster.has_control_plane() && config.pool != PoolMode::None {
+    if config.cluster.has_control_plane() && config.pool != PoolMode::None && !context.is_for_source
+    {
         connection.call_for_line(&[b"REPLCONF", b"capa", b"eagle-fsync"])?;
     }
     connection.call_for_line(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
     let version = request_feature_version(connection)?;
+    if context.is_for_source {
+        return Ok(None);
+    }
     if let Some(version) = version.filter(|_| !config.cluster.has_control_plane()) {
         // The primary withholds the data types that an older replica lacks.
         shared.features.adopt(version.min(FeatureVersion::NEWEST));

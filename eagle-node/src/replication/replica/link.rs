@@ -175,7 +175,7 @@ fn find_position(context: &LinkContext) -> Result<Option<ReplPosition>, Pipeline
 
 pub(super) fn link_options(context: &LinkContext) -> LinkOptions {
     LinkOptions {
-        is_group_member: context.shared.cluster.view().is_some(),
+        is_group_member: context.shared.cluster.view().is_some() && !context.is_for_source,
         colocation: context.shared.colocation.wait().clone(),
         seed: entropy(),
     }
@@ -229,7 +229,9 @@ impl PrimaryLink {
             if !self.is_stopped() && !self.context.shared.primary_link.has_connection() {
                 return Err(LinkError::Killed);
             }
-            if self.healing.poll(&self.context.shared, false, self.now_ms()).is_some() {
+            if !self.context.is_for_source
+                && self.healing.poll(&self.context.shared, false, self.now_ms()).is_some()
+            {
                 self.wants_full_sync = true;
                 return Err(LinkError::Damaged);
             }
@@ -385,7 +387,8 @@ impl PrimaryLink {
         let mut connection =
             ServerConnection::connect(&self.primary, config, *tls_connect, self.stop_flag.clone())?;
         self.set_socket(Some(connection.stream.try_clone()?));
-        self.data_set = handshake::introduce(&mut connection, config, shared, &self.primary)?;
+        self.data_set =
+            handshake::introduce(&mut connection, config, &self.context, &self.primary)?;
         // A sync that is to heal this node must not trade its damage for the primary's. The
         // previous release would forget the list of damaged keys.
         if self.data_set.is_some()
@@ -464,7 +467,9 @@ impl PrimaryLink {
     /// Detaches the local data from the stream, before a full sync replaces it.
     pub(super) fn discard_stream(&mut self, config: &Config) -> Result<(), LinkError> {
         self.close_pipelines();
-        if self.data_set.as_ref().map(|it| it.id) != Some(self.context.shared.data_set.id()) {
+        if !self.context.is_for_source
+            && self.data_set.as_ref().map(|it| it.id) != Some(self.context.shared.data_set.id())
+        {
             self.context.shared.data_set.replace(DataSetRecord::random());
         }
         self.handle(LinkEvent::ReplacingData)?;
@@ -543,7 +548,10 @@ impl PrimaryLink {
         config: &Config,
     ) -> Result<(), LinkError> {
         self.healing.postpone(self.now_ms());
-        if self.fsync_tracker.is_none() && config.pool != PoolMode::None {
+        if self.fsync_tracker.is_none()
+            && config.pool != PoolMode::None
+            && !self.context.is_for_source
+        {
             self.fsync_tracker = Some(FsyncTracker::open(&self.context.listeners)?);
         }
         if let Some(tracker) = &mut self.fsync_tracker {

@@ -38,6 +38,7 @@ pub(crate) mod resume_file;
 mod role;
 pub(crate) mod role_file;
 mod snapshot_check;
+pub(crate) mod source;
 mod spool;
 
 use std::{
@@ -108,6 +109,7 @@ impl ReplicaController {
             tls_connect,
             relay: relay.clone(),
             resume_file: resume_file.map(Arc::new),
+            is_for_source: false,
         };
         let (link, failover) = (None, None);
         let roles = RoleSwitcher {
@@ -117,6 +119,7 @@ impl ReplicaController {
             context,
             pause,
             link,
+            source_link: None,
             failover,
             failed_steps: FailedSteps::default(),
         };
@@ -205,10 +208,11 @@ impl ReplicaController {
 
 /// Processes role requests one at a time, until the node shuts down.
 fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
+    let is_group = roles.shared.config().1.cluster.is_failover_group();
     loop {
         let role_request = match roles.failover {
             Some(_) => requests.recv_timeout(failover::POLL_PERIOD),
-            None if roles.link.is_some() || !roles.failed_steps.is_empty() => {
+            None if roles.link.is_some() || !roles.failed_steps.is_empty() || is_group => {
                 requests.recv_timeout(TAILS_INTERVAL)
             }
             None => requests.recv().map_err(RecvTimeoutError::from),
@@ -228,6 +232,10 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
             Ok(RoleRequest::Failover(None, done)) => drop(done.send(roles.abort_failover())),
             Ok(RoleRequest::Shutdown(done)) => {
                 roles.abandon_failover();
+                if roles.source_link.is_some() {
+                    roles.configure(|config| config.replica.source.clear());
+                    roles.update_source_link();
+                }
                 roles.leave_in_sync_set();
                 roles.end_link();
                 roles.forget_position_after_eviction();
@@ -236,7 +244,12 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
             }
             Err(RecvTimeoutError::Timeout) => {
                 roles.retry_failed_steps();
-                if let Some(file) = &roles.context.resume_file {
+                roles.update_source_link();
+                if let Some(file) = &roles.context.resume_file
+                    && (roles.link.is_some()
+                        || !roles.failed_steps.is_empty()
+                        || roles.failover.is_some())
+                {
                     file.update_tails(&roles.shared.pool_positions);
                 }
             }

@@ -71,6 +71,8 @@ pub(super) struct LinkContext {
     pub(super) relay: RelayFn,
     /// `None` without pools.
     pub(super) resume_file: Option<Arc<ResumeFile>>,
+    /// The link leads to the [source](super::source) of a group, whose primary this node is.
+    pub(super) is_for_source: bool,
 }
 
 impl LinkContext {
@@ -78,6 +80,7 @@ impl LinkContext {
     /// may have, or the server may have evicted keys under its own memory limit.
     pub(super) fn follows_stream_exactly(&self, config: &Config) -> bool {
         config.replica.is_read_only
+            && !self.is_for_source
             && !self.shared.primary_link.has_local_writes()
             && config.memory_limit() == 0
     }
@@ -107,6 +110,7 @@ pub(super) struct RoleSwitcher {
     pub(super) context: LinkContext,
     pub(super) pause: Box<dyn WritePause>,
     pub(super) link: Option<LinkThread>,
+    pub(super) source_link: Option<LinkThread>,
     pub(super) failover: Option<ActiveFailover>,
     pub(super) failed_steps: FailedSteps,
 }
@@ -131,6 +135,20 @@ pub(super) struct LinkThread {
     stop_flag: Arc<AtomicBool>,
     socket: OpenSocket,
     thread: JoinHandle<()>,
+}
+
+impl LinkThread {
+    /// Waits until the thread has applied everything received, and has ended.
+    pub(super) fn stop(self) {
+        self.stop_flag.store(true, Ordering::Release);
+        // The thread may be waiting for its primary or for a retry. Received data can still be
+        // read.
+        if let Some(socket) = &*self.socket.lock().unwrap_or_else(PoisonError::into_inner) {
+            let _ = socket.shutdown(Shutdown::Read);
+        }
+        self.thread.thread().unpark();
+        let _ = self.thread.join();
+    }
 }
 
 impl RoleSwitcher {
@@ -184,6 +202,7 @@ impl RoleSwitcher {
             tracing::warn!("This server is now a primary, and accepts writes");
             return Ok(());
         }
+        self.update_source_link();
         match self.spawn_link(primary) {
             Ok(started) => self.link = Some(started),
             Err(error) => {
@@ -232,16 +251,7 @@ impl RoleSwitcher {
     /// Ends the link, after applying everything received.
     pub(super) fn end_link(&mut self) {
         self.failed_steps.link = None;
-        if let Some(old_link) = self.link.take() {
-            old_link.stop_flag.store(true, Ordering::Release);
-            // The thread may be waiting for its primary or for a retry. Received data can still be
-            // read.
-            if let Some(socket) = &*old_link.socket.lock().unwrap_or_else(PoisonError::into_inner) {
-                let _ = socket.shutdown(Shutdown::Read);
-            }
-            old_link.thread.thread().unpark();
-            let _ = old_link.thread.join();
-        }
+        self.link.take().into_iter().for_each(LinkThread::stop);
     }
 
     /// Before shutdown, forgets the position of a replica that has evicted keys. The next process
@@ -342,7 +352,7 @@ impl RoleSwitcher {
         }
     }
 
-    fn configure(&self, change: impl Fn(&mut Config)) {
+    pub(super) fn configure(&self, change: impl Fn(&mut Config)) {
         let changed = |config: &Config| {
             let mut config = config.clone();
             change(&mut config);
@@ -352,13 +362,20 @@ impl RoleSwitcher {
     }
 
     fn spawn_link(&self, primary: &str) -> io::Result<LinkThread> {
+        self.spawn_link_with(primary, self.context.clone())
+    }
+
+    pub(super) fn spawn_link_with(
+        &self,
+        primary: &str,
+        context: LinkContext,
+    ) -> io::Result<LinkThread> {
         let (stop_flag, socket) = (Arc::new(AtomicBool::new(false)), OpenSocket::default());
         let promotion = match self.shared.primary_link.failover.is_active() {
             true => TargetPromotionState::Pending,
             false => TargetPromotionState::NotNeeded,
         };
-        let (primary, context) = (primary.to_owned(), self.context.clone());
-        let handles = (stop_flag.clone(), socket.clone());
+        let (primary, handles) = (primary.to_owned(), (stop_flag.clone(), socket.clone()));
         let thread =
             spawn_named("primary-link", move || run_link(primary, context, handles, promotion))?;
         Ok(LinkThread { stop_flag, socket, thread })

@@ -1,4 +1,4 @@
-//! Published messages on their way from the cores to the cluster thread, which restores their
+//! Published messages on their way from the cores to the publisher thread, which restores their
 //! [order](crate::shared::subscribers::numbers) for the other nodes.
 
 use std::{collections::BTreeMap, ops::Range};
@@ -52,7 +52,7 @@ impl BroadcastBatch {
     }
 }
 
-/// The messages that the cluster thread has not sent yet.
+/// The messages that the publisher thread has not sent yet.
 #[derive(Debug, Default)]
 pub(crate) struct BroadcastOrder {
     /// By their first numbers.
@@ -79,6 +79,11 @@ impl BroadcastOrder {
         self.next = numbers.end;
         self.bytes_len -= commands.len() as u64;
         Some(commands)
+    }
+
+    /// Gives up waiting for the next missing messages. Returns whether any others remain.
+    pub(crate) fn skip_gap(&mut self) -> bool {
+        self.parts.first_key_value().map(|(first, _)| self.next = *first).is_some()
     }
 
     pub(crate) fn bytes_len(&self) -> u64 {

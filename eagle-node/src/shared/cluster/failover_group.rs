@@ -102,6 +102,14 @@ impl GroupStatus {
 }
 
 impl ClusterView {
+    /// Whether this node changes the settings of its group: it is the primary, and all nodes can
+    /// read them. Otherwise `CONFIG SET` changes only the node.
+    pub(crate) fn changes_settings(&self, config: &Config) -> bool {
+        config.cluster.is_failover_group()
+            && self.topology.feature_version().allows_group_settings()
+            && self.topology.failover_group().is_some_and(|group| group.primary == self.me)
+    }
+
     /// Whether another node has been silent for `cluster-node-timeout`, or is no member.
     pub(crate) fn has_lost_contact(&self, node: NodeId, config: &Config, unix_ms: u64) -> bool {
         node != self.me

@@ -121,6 +121,19 @@ pub struct RaftStatus {
     pub group_conflict: Option<String>,
     /// This node was restored with slots that were migrating key by key, and are not open yet.
     pub is_reopening_slots: bool,
+    /// What its membership still lacks, so that no other node should be stopped yet.
+    pub membership_wait: Option<MembershipWait>,
+}
+
+/// What a member waits for before the cluster can rely on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MembershipWait {
+    /// The leader lacks its current addresses or settings.
+    Announcement,
+    /// The lost node that had its address is still a member.
+    Predecessor,
+    /// It should vote, and does not yet.
+    Vote,
 }
 
 /// Whether a node's pools are up to date.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum bytes queued for the cluster thread (which does the I/O between nodes), or for a
+/// The maximum bytes queued for the publisher thread (which does the I/O between nodes), or for a
 /// node that does not read. Redis disconnects a pub/sub client at half of that.
 pub const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
@@ -103,8 +103,8 @@ pub fn can_enqueue(bytes: u64, before: u64) -> bool {
 }
 
 impl BusTraffic {
-    /// Whether the cluster thread has space for so many more bytes from a core. A transaction does
-    /// not wait for blocked messages, because they may be waiting for its end.
+    /// Whether the publisher thread has space for so many more bytes from a core. A transaction
+    /// does not wait for blocked messages, because they may be waiting for its end.
     pub(crate) fn has_space_for(&self, bytes: u64, is_in_transaction: bool) -> bool {
         let ignored = if is_in_transaction { self.blocked.load(Ordering::Acquire) } else { 0 };
         can_enqueue(bytes, self.queued.load(Ordering::Acquire).saturating_sub(ignored))
@@ -115,7 +115,7 @@ impl BusTraffic {
         self.blocked.store(bytes, Ordering::Release);
     }
 
-    /// Accounts for bytes sent from a core to the cluster thread.
+    /// Accounts for bytes sent from a core to the publisher thread.
     pub fn queue(&self, bytes: u64) {
         self.queued.fetch_add(bytes, Ordering::AcqRel);
     }

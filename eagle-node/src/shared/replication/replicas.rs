@@ -12,7 +12,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, AtomicUsize, Ordering},
 };
 
 use crossbeam_utils::CachePadded;
@@ -154,6 +154,8 @@ pub struct ReplicaRegistry {
     /// For each core, the last batch with a sync request that they have synced.
     synced_batch: Box<[AtomicU64]>,
     in_sync_count: AtomicUsize,
+    /// A [`CopyState`].
+    copy_state: AtomicU8,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
     pub full_syncs: AtomicU64,
@@ -163,6 +165,18 @@ pub struct ReplicaRegistry {
     pub refused_resyncs: AtomicU64,
     /// The number of former primaries that got only their differing keys.
     pub rewinds: AtomicU64,
+}
+
+/// How the primary of a failover group treats writes, which depends on its replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CopyState {
+    /// As usual: a replica is in sync, or none is needed.
+    #[default]
+    Normal,
+    /// Its only replica is out of sync, so it syncs each write.
+    Syncing,
+    /// None of several replicas is in sync, so it refuses them.
+    Refusing,
 }
 
 impl Default for ReplicaRegistry {
@@ -192,6 +206,7 @@ impl Default for ReplicaRegistry {
             acked_batch: Box::default(),
             synced_batch: Box::default(),
             in_sync_count: AtomicUsize::default(),
+            copy_state: AtomicU8::default(),
             list: RcuCell::new(Arc::default()),
             full_syncs: AtomicU64::default(),
             partial_resyncs: AtomicU64::default(),
@@ -263,6 +278,26 @@ impl ReplicaRegistry {
     #[must_use]
     pub fn cores(&self) -> usize {
         self.acked_batch.len()
+    }
+
+    /// Read it after [`Self::acked_batch`], which it qualifies.
+    #[inline]
+    #[must_use]
+    pub fn copy_state(&self) -> CopyState {
+        match self.copy_state.load(Ordering::Acquire) {
+            0 => CopyState::Normal,
+            1 => CopyState::Syncing,
+            _ => CopyState::Refusing,
+        }
+    }
+
+    /// Returns whether it has changed.
+    pub(crate) fn set_copy_state(&self, state: CopyState) -> bool {
+        let has_changed = self.copy_state() != state;
+        if has_changed {
+            self.copy_state.store(state as u8, Ordering::Release);
+        }
+        has_changed
     }
 
     /// How many replicas are in sync, if the node is the primary of a group.

@@ -341,7 +341,7 @@ impl GroupClients {
     fn verify_writer(&self, member: &mut GroupMember, owner: usize) -> Result<(), String> {
         let [list, from, to] = keys(owner, member.is_in_group());
         let (sim, writer) = (&mut member.sim, &self.clients[owner]);
-        let conn = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
+        let conn = sim.connect_as(0, PeerAddr::INTERNAL);
         // A read that promises a sync may wait for the replicas, which do not run meanwhile.
         assert!(!matches!(
             sim.request(conn, &["CLIENT", "DURABILITY", "everysec"]),

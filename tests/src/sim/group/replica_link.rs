@@ -67,7 +67,7 @@ struct CoreBroadcast {
 impl CoreBroadcast {
     fn start(sim: &mut SimNode, requests: &[&[u8]]) -> Self {
         let conns = (0..sim.cores.len()).map(|core| {
-            let at = sim.connect_as(core, PeerAddr::Internal { holds_locks: false });
+            let at = sim.connect_as(core, PeerAddr::INTERNAL);
             requests.iter().for_each(|word| sim.send(at, &encode(&[word])));
             at
         });
@@ -455,7 +455,7 @@ impl SimReplicaLink {
             self.fsyncs.on_synced();
         }
         if self.fsyncs.poll(machine, sim.cores[0].shared().config().1.sync(), self.ms) {
-            let conn = sim.connect_as(0, PeerAddr::Internal { holds_locks: false });
+            let conn = sim.connect_as(0, PeerAddr::INTERNAL);
             sim.send(conn, &encode(&[b"WAITAOF", b"1", b"0", b"0"]));
             self.fsync_conn = Some(conn);
         }
@@ -618,7 +618,7 @@ impl SimReplicaLink {
     /// Sends a request to a core, and returns its number there.
     fn send(&mut self, sim: &mut SimNode, core: usize, request: &[u8]) -> u64 {
         let pipeline = self.pipelines.entry(core).or_insert_with(|| SimPipeline {
-            conn: sim.connect_as(core, PeerAddr::Internal { holds_locks: false }),
+            conn: sim.connect_as(core, PeerAddr::INTERNAL),
             requests: 0,
             replied: 0,
         });

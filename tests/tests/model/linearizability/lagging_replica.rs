@@ -63,8 +63,7 @@ fn only_prefixes_of_the_stream_are_seen() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let params = SimParams { cores: 4, is_durable: true, ..SimParams::random(seed) };
         let (mut link, mut sim) = (connected_link(&params), SimNode::new(params));
-        let appliers = [0, 1, 2, 3]
-            .map(|core| sim.connect_as(core, PeerAddr::Internal { holds_locks: false }));
+        let appliers = [0, 1, 2, 3].map(|core| sim.connect_as(core, PeerAddr::INTERNAL));
         link.handle(LinkEvent::Received(&stream()), 0).expect("a valid stream");
         let (mut batches, mut seen) = (VecDeque::new(), 0);
         while seen < WRITES && (seed % 2 == 0 || rng.u8(..100) > 0) {

@@ -91,9 +91,8 @@ pub(super) fn connected_link(params: &SimParams) -> LinkMachine {
 fn read_on_replica(mut stream: &[u8], rng: &mut Rng) -> Vec<(AtomicOp, RespValue)> {
     let params = SimParams { is_durable: false, ..SimParams::random(rng.u64(..)) };
     let (mut link, mut sim) = (connected_link(&params), SimNode::new(params));
-    let appliers: Vec<_> = (0..sim.cores.len())
-        .map(|core| sim.connect_as(core, PeerAddr::Internal { holds_locks: false }))
-        .collect();
+    let appliers: Vec<_> =
+        (0..sim.cores.len()).map(|core| sim.connect_as(core, PeerAddr::INTERNAL)).collect();
     let (reader, mut batches) = (sim.connect(0), VecDeque::new());
     let (mut pipeline, mut reads) = (Vec::new(), Vec::new());
     while !stream.is_empty() || !batches.is_empty() {

@@ -179,3 +179,20 @@ fn short_connections_do_not_use_up_the_ports_of_a_forwarder() {
         }
     });
 }
+
+#[test]
+fn a_slow_reader_gets_its_popped_elements_after_a_planned_failover() {
+    // They exceed all socket buffers, and it waits longer than a silent primary may.
+    let group = GroupWithPorts::start(&LONG_TIMEOUT);
+    let old = group.wait_until_in_sync();
+    let mut producer = RawClient::connect(group.nodes[old].process.address());
+    let job = "j".repeat(500_000);
+    (0..40).for_each(|_| drop(producer.call(&["RPUSH", "jobs", &job])));
+    let mut worker = RawClient::connect(group.nodes[(old + 1) % 3].primary_port);
+    worker.write(&b"LPOP jobs\r\n".repeat(40)).expect("it is open");
+    wait_until("jobs are taken", || call(&mut producer, "LLEN jobs") != "40");
+    let new = group.nodes[group.fail_over(old)].process.address();
+    thread::sleep(Duration::from_secs(3));
+    let taken = (0..40).map_while(|_| worker.reply().ok()).count();
+    assert_eq!(call(&mut RawClient::connect(new), "LLEN jobs"), (40 - taken).to_string());
+}

@@ -7,9 +7,8 @@ use crate::backup::fixture::{
     TestStore, await_state, await_upload, backup_info, call, note_digest,
 };
 
-fn backed_up_group(store: &TestStore) -> TestGroup {
-    let options = [LONG_TIMEOUT, ["--backup-url", &store.url], ["--enable-debug-command", "yes"]];
-    TestGroup::formed(&options.concat())
+fn options(store: &TestStore) -> Vec<&str> {
+    [LONG_TIMEOUT, ["--backup-url", &store.url], ["--enable-debug-command", "yes"]].concat()
 }
 
 #[test]
@@ -32,8 +31,14 @@ fn a_write_that_the_replicas_lack_is_not_backed_up() {
     // They hang, so the primary cannot acknowledge it, and a successor would not have it. The
     // segment of the write before it is uploaded meanwhile. A snapshot with it waits too.
     let store = TestStore::new();
-    let group = backed_up_group(&store);
+    let mut group = TestGroup::new(&options(&store), None);
+    // In a finalized group, the changes of directives below would need a majority.
+    for dir in &group.dirs {
+        std::fs::write(dir.path().join("eagle.features"), "3").expect("a file");
+    }
+    (0..3).for_each(|node| group.start(node));
     let primary = group.wait_for_replicas(2);
+    group.wait_for_voters();
     let address = group.network.nodes[primary];
     await_state(address, "ok");
     let snapshot_ms = backup_info(address, "snapshot_ms");
@@ -62,7 +67,7 @@ fn a_write_that_the_replicas_lack_is_not_backed_up() {
 fn a_failover_continues_the_backup_without_a_snapshot() {
     // Each primary leaves a write that it has not uploaded. Then a replica is the target of --into.
     let store = TestStore::new();
-    let group = backed_up_group(&store);
+    let group = TestGroup::formed(&options(&store));
     let mut primary = group.wait_for_replicas(2);
     await_state(group.network.nodes[primary], "ok");
     for _ in 0..2 {
@@ -71,6 +76,7 @@ fn a_failover_continues_the_backup_without_a_snapshot() {
         group.call(primary, "INCR count");
         group.fail_over([primary, (primary + 1) % 3], "PING");
         primary = group.wait_for_replicas(2);
+        assert_eq!(group.call(primary, "CONFIG SET backup-interval 1"), "OK");
         await_state(group.network.nodes[primary], "ok");
     }
     let point = note_digest(group.network.nodes[primary]);
@@ -87,7 +93,7 @@ fn a_failover_continues_the_backup_without_a_snapshot() {
 fn a_group_without_its_volumes_is_foreign_or_restores_itself() {
     // It stays foreign after a failover. A node with living peers needs no store.
     let store = TestStore::new();
-    let mut group = backed_up_group(&store);
+    let mut group = TestGroup::formed(&options(&store));
     let addresses = group.network.nodes.clone();
     await_state(addresses[0], "ok");
     for line in ["ACL SETUSER app on >password", "SET kept 1"] {

@@ -68,8 +68,11 @@ const FAIL_OVER: [BlockName; 3] =
 const RESTORE: [BlockName; 1] = [BlockName(BACKUP, "eagle-node --dir")];
 const IMPORT_FILES: [BlockName; 2] =
     [BlockName(MOVING_IN, "SHUTDOWN SAVE"), BlockName(MOVING_IN, "snapshot verify")];
-const MOVE_IN: [BlockName; 2] =
-    [BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"), BlockName(MOVING_IN, "CLIENT PAUSE")];
+const MOVE_IN: [BlockName; 3] = [
+    BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"),
+    BlockName(MOVING_IN, "eagle-node compare"),
+    BlockName(MOVING_IN, "REPLICAOF TAKE OVER"),
+];
 const MOVE_OUT: [BlockName; 2] =
     [BlockName(MOVING_OUT, "REPLICAOF EAGLEDB_HOST"), BlockName(MOVING_OUT, "CLIENT PAUSE")];
 const PROCEDURES: [&[BlockName]; 12] = [
@@ -306,14 +309,20 @@ fn start_redis(site: &mut ManualSite) {
 #[test]
 #[ignore = "long: needs network namespaces"]
 fn a_running_redis_is_replaced() {
-    // EagleDB has its keys, and takes writes.
-    let mut site = ManualSite::new(2, &MOVE_IN);
+    // A failover group has its keys, and takes writes.
+    let mut site = ManualSite::new(4, &MOVE_IN);
     start_redis(&mut site);
     write_keys(&mut site, 1, CLI);
-    site.serve(0, "eagle-node --port 7000 --dir /var/lib/eagledb");
+    let group = "--failover-group main --cluster-join 10.0.0.1:6379 10.0.0.3:6379 10.0.0.4:6379";
+    for host in [0, 2, 3] {
+        let options = "--requirepass \"$PASSWORD\" --primary-port 6380";
+        site.serve(host, &format!("eagle-node --dir /var/lib/eagledb {options} {group}"));
+    }
+    let cli = format!("{CLI} -p 6380");
+    site.wait_for(0, &format!("{cli} INFO replication"), "eagle_replicas_in_sync:2");
     MOVE_IN.into_iter().for_each(|block| site.run(&[0], block));
-    assert_eq!(count_keys(&mut site, 0, "redis-cli -p 7000"), 30);
-    write_keys(&mut site, 0, "redis-cli -p 7000");
+    assert_eq!(count_keys(&mut site, 0, &cli), 30);
+    write_keys(&mut site, 0, &cli);
     site.finish();
 }
 

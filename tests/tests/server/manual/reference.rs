@@ -64,7 +64,11 @@ fn the_reference_has_all_directives() {
             let alias = row.alias.map(|alias| format!(", `{alias}`")).unwrap_or_default();
             let default = if row.default.is_empty() { "\"\"" } else { row.default };
             let values = row.format.describe().replace('|', ", ");
-            let when = if row.is_mutable { "" } else { " *Only at start.*" };
+            let when = match (row.is_mutable, row.is_of_group()) {
+                (false, _) => " *Only at start.*",
+                (true, false) => " *Per node.*",
+                (true, true) => "",
+            };
             let (name, meaning) = (row.name, escape(row.long_doc));
             text += &format!("| `{name}`{alias} | `{default}` | {values} | {meaning}{when} |\n");
         }

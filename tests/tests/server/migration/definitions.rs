@@ -21,8 +21,8 @@ pub(super) fn await_reply(cluster: &TestCluster, node: usize, args: &[&str], exp
 
 #[test]
 fn libraries_go_with_the_slots() {
-    // Atomically to a node with a replica, and key by key. A target that already has slots keeps
-    // its own versions.
+    // Atomically to a node with a replica, and key by key. A target with another version of a
+    // library refuses the slot.
     let cluster = TestCluster::start(4, &["--shards", "2"]);
     retry_until_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     (1..4).for_each(|node| meet(&cluster, node, 0));
@@ -32,9 +32,11 @@ fn libraries_go_with_the_slots() {
         let loaded = cluster.connect(node).call(&["FUNCTION", "LOAD", &library(name, result)]);
         assert_eq!(text(&loaded), name);
     }
-    let move_slot = |slot: &str| {
+    let start = |slot: &str| {
         let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", &cluster.id(1)];
         retry_until_ok(&cluster, 0, &args);
+    };
+    let await_move = || {
         wait_until(&cluster, "the slot moves", || {
             migration_state(cluster.nodes[0].process.address()) == "success"
         });
@@ -46,13 +48,17 @@ fn libraries_go_with_the_slots() {
             other => Err(other),
         })
     };
-    move_slot("3300");
+    start("3300");
+    assert!(cluster.nodes[0].process.wait_for_log("the target has another library 'g'"));
+    assert_eq!(cluster.connect(1).call(&["FCALL", "g", "0"]), RespValue::Integer(1));
+    cluster.connect(1).call(&["FUNCTION", "DELETE", "g"]);
+    await_move();
     assert_eq!([call("f", "b"), call("g", "b")], [7, 8]);
-    cluster.connect(1).call(&["FUNCTION", "LOAD", "REPLACE", &library("g", 9)]);
     cluster.connect(0).call(&["FUNCTION", "LOAD", &library("h", 10)]);
-    move_slot("3301");
+    start("3301");
+    await_move();
     fail_over(&cluster, 3);
-    assert_eq!([call("f", "b"), call("g", "b"), call("h", "b")], [7, 9, 10]);
+    assert_eq!([call("f", "b"), call("g", "b"), call("h", "b")], [7, 8, 10]);
     let ids = [0, 1, 2].map(|node| cluster.id(node));
     assert_eq!(cluster.move_slot(&ids, SlotId::of(b"a"), 2), Some((0, 2)));
     assert_eq!([call("f", "a"), call("g", "a"), call("h", "a")], [7, 8, 10]);
@@ -100,6 +106,29 @@ fn a_node_takes_over_the_indexes_of_the_cluster_that_it_joins() {
     let listed = cluster.connect(0).call(&["FT._LIST"]);
     assert!(matches!(&listed, RespValue::Array(names) if names.len() == 2), "{listed:?}");
     await_reply(&cluster, 1, &["FT._LIST"], &listed);
+    assert_eq!(set_aside(&cluster, 1, "lost-indexes-").matches("ft._createifnx").count(), 3);
+}
+
+/// The contents of a node's files whose names begin like this.
+fn set_aside(cluster: &TestCluster, node: usize, prefix: &str) -> String {
+    let files = std::fs::read_dir(cluster.nodes[node].process.dir()).expect("a folder").flatten();
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
+    let bytes = Vec::from_iter(files.flat_map(|file| std::fs::read(file.path()).expect("a file")));
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[test]
+fn the_keys_of_a_slot_that_is_taken_are_set_aside() {
+    // They do not return with the slot.
+    let cluster = TestCluster::start(2, &["--shards", "2"]);
+    retry_until_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    meet(&cluster, 1, 0);
+    retry_until_ok(&cluster, 0, &["SET", "b", "old price"]);
+    for node in [1, 0] {
+        retry_until_ok(&cluster, node, &["CLUSTER", "SETSLOT", "3300", "NODE", &cluster.id(node)]);
+        await_reply(&cluster, node, &["EXISTS", "b"], &RespValue::Integer(0));
+    }
+    assert!(set_aside(&cluster, 0, "lost-keys-").contains("old price"));
 }
 
 #[test]

@@ -430,7 +430,6 @@ fn cut_link(it: &mut WorldServers<'_>) -> RuleResult {
 
 /// The others must serve without it.
 fn lose_node(it: &mut WorldServers<'_>) -> RuleResult {
-    it.await_redundancy()?;
     let victim = it.victim();
     it.await_burst();
     it.kill(victim)?;
@@ -441,7 +440,6 @@ fn lose_node(it: &mut WorldServers<'_>) -> RuleResult {
 }
 
 fn lose_disk(it: &mut WorldServers<'_>) -> RuleResult {
-    it.await_redundancy()?;
     let victim = match it.recipe.shape() {
         REPLICAS => it.all().rfind(|index| it.hosts[*index].follows.is_some()).expect("a replica"),
         _ => it.victim(),
@@ -457,7 +455,6 @@ fn lose_disk(it: &mut WorldServers<'_>) -> RuleResult {
 
 /// The node may return with `sync always`, which says nothing of its earlier writes.
 fn lose_host_power(it: &mut WorldServers<'_>) -> RuleResult {
-    it.await_redundancy()?;
     let victim = it.victim();
     it.overrides.extend(it.rng.bool().then(|| "sync always".into()));
     it.await_burst();
@@ -617,7 +614,6 @@ fn damage_sector(it: &mut WorldServers<'_>) -> RuleResult {
     if fs::File::create_new(marker).is_err() {
         return Ok(());
     }
-    it.await_redundancy()?;
     if it.rng.bool() { it.kill(victim) } else { it.stop(victim) }?;
     let dir = it.node(victim).dir.clone();
     folders::damage_pool(it, &dir, 512);

@@ -31,11 +31,7 @@ use crate::{
 };
 
 pub(crate) const FOLDER_EVENTS: &[RoundEvent] = &[
-    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| {
-        // A copied member does not vote until the others have confirmed its log.
-        it.await_redundancy()?;
-        restart(it, move_folder)
-    }),
+    event("moved-folder", UNSHARDED, EventOverlap::First, &[Outage], |it| restart(it, move_folder)),
     event("renamed-folder", ALL, EventOverlap::First, &[Outage, DiskError], rename_folder),
     event("deleted-caches", ALL, EventOverlap::Any, &[Outage], |it| restart(it, delete_caches)),
     event("deleted-pools", SINGLE, EventOverlap::Alone, &[Outage, DiskError], delete_pools),
@@ -172,7 +168,10 @@ fn delete_caches(it: &mut WorldServers<'_>, index: usize) {
 /// A server whose pools are deleted saves its data when it is stopped, also if they have failed.
 fn delete_pools(it: &mut WorldServers<'_>) -> RuleResult {
     it.await_burst();
-    if it.rng.bool() && !it.recipe.has("pmem") {
+    // A snapshot that may have a part of a transaction is left to the operator.
+    let has_transactions =
+        it.recipe.has_any("exec watch scripts opaque-scripts functions lock-holder");
+    if it.rng.bool() && !it.recipe.has("pmem") && !has_transactions {
         faults::fail_disk_visibly(it)?;
     }
     run_shell(&it.node(0).dir, "find . -name 'shard-*' -delete || true", &it.top);
@@ -284,7 +283,6 @@ fn place_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
 
 /// A node goes back to an earlier copy of its folder. Only a group has the later writes elsewhere.
 fn restore_folder(it: &mut WorldServers<'_>) -> RuleResult {
-    it.await_redundancy()?;
     let victim = it.victim();
     end(it, victim)?;
     let copied = now();
@@ -308,7 +306,6 @@ fn restore_folder(it: &mut WorldServers<'_>) -> RuleResult {
 
 /// A member's folder is used by a standalone server for a while. The group must not take its data.
 fn run_standalone(it: &mut WorldServers<'_>) -> RuleResult {
-    it.await_redundancy()?;
     let victim = it.victim();
     end(it, victim)?;
     let mut alone = NodeProcess::new(&it.top, "alone", it.node(0).port + SPARE_PORT_OFFSET);

@@ -29,6 +29,12 @@ pub(crate) const DOCUMENT_TAGS: u8 = 4;
 
 pub(crate) const OPERATORS: &[RoundEvent] = &[
     event("restart", ALL, EventOverlap::Any, &[Outage], |it| restart(it, |_, _| {})),
+    event("rolling-restart", WITH_FAILOVER, EventOverlap::Alone, &[Outage], |it| {
+        roll(it, |_, _| {})
+    }),
+    event("rolling-replacement", WITH_FAILOVER, EventOverlap::Alone, &[Outage], |it| {
+        roll(it, |it, index| it.node(index).wipe())
+    }),
     event("config-set", ALL, EventOverlap::Any, &[], set_directives),
     event("config-rewrite", ALL, EventOverlap::Any, &[Outage], rewrite_config),
     event("inspection", ALL, EventOverlap::Any, &[], inspect),
@@ -95,6 +101,23 @@ fn pause_writes(it: &mut WorldServers<'_>) -> RuleResult {
         }
     }
     it.ask(victim, "CLIENT UNPAUSE");
+    Ok(())
+}
+
+/// Restarts all nodes in a random order, and waits only until the last one is ready.
+fn roll(it: &mut WorldServers<'_>, change: fn(&mut WorldServers<'_>, usize)) -> RuleResult {
+    let mut order = Vec::from_iter(it.all());
+    it.rng.shuffle(&mut order);
+    for index in order {
+        it.await_burst();
+        it.stop(index)?;
+        change(it, index);
+        it.keeps_shards = true;
+        it.start(index);
+        it.wait_until("a restarted node does not become ready", |it| {
+            it.node(index).probe("/ready")
+        })?;
+    }
     Ok(())
 }
 
@@ -171,6 +194,7 @@ fn rewrite_config(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
     set_directives_of(it, victim)?;
     // `CONFIG SET` takes a limit that is too low for a start.
+    it.hosts[victim].config = None;
     if it.overrides.is_empty() && it.succeeds(victim, "CONFIG REWRITE") {
         it.stop(victim)?;
         it.start_as_configured(victim);

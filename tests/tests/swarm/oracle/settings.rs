@@ -1,6 +1,8 @@
 //! `CONFIG SET` sets what was asked for. That stays through failovers, when a server restarts
-//! itself, and through any start after `CONFIG REWRITE`.
+//! itself, and through any start after `CONFIG REWRITE`. What is set on the primary of a group
+//! holds on all its nodes, also through a start with the same value in the file.
 
+use eagle_node::config::table::TABLE;
 use eagle_resp::RespValue;
 use eagle_tests::{cluster::text, wait::TIMEOUT};
 
@@ -10,6 +12,7 @@ use crate::{
     deployment::WorldServers,
     operation::{encode_all, words},
     oracle::replies,
+    recipe::GROUP,
     statistics,
 };
 
@@ -35,6 +38,9 @@ pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &s
         [words("CONFIG SET"), vec![name.into(), value.into()]].concat(),
         words(&format!("CONFIG GET {name}")),
     ];
+    // A node that is not ready may not have told the group what its file has.
+    let ready = Vec::from_iter(it.all().filter(|index| it.node(*index).probe("/ready")));
+    let was_primary = it.is_primary(index);
     let connection = it.connect(index, 2).inspect(|it| it.set_timeout(TIMEOUT));
     let replies = connection.and_then(|mut it| it.exchange(&encode_all(&requests), 2));
     let reply = replies.as_ref().map(|replies| text(&replies[0]));
@@ -46,12 +52,26 @@ pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &s
     {
         return Err(format!("a setting has no effect: {name} is {shown}, not {value}"));
     }
-    let settings = &mut it.hosts[index].settings;
-    if settings.get(name) != Some(&None) {
-        match shown {
-            Some(shown) => settings.insert(name.into(), Some(shown)),
-            None => settings.remove(name),
-        };
+    let is_of_group =
+        it.recipe.shape() == GROUP && TABLE.iter().any(|row| row.name == name && row.is_of_group());
+    let is_shared = is_of_group
+        && was_primary
+        && reply.as_deref() == Some("OK")
+        && it.is_primary(index)
+        && !it.recipe.has("previous-release");
+    // A change that has failed may still commit, and one on a replica may precede a late one.
+    let is_local = !is_of_group || reply.as_deref() == Some("OK") && ready.contains(&index);
+    for (nth, host) in it.hosts.iter_mut().enumerate().filter(|it| is_of_group || it.0 == index) {
+        let is_known = if is_shared { ready.contains(&nth) } else { is_local && nth == index };
+        host.group_settings.remove(name);
+        if host.settings.get(name) == Some(&None) {
+            continue;
+        }
+        host.settings.remove(name);
+        if let Some(shown) = shown.clone().filter(|_| is_known) {
+            host.settings.insert(name.into(), Some(shown));
+            host.group_settings.extend(is_shared.then(|| name.to_owned()));
+        }
     }
     Ok(())
 }

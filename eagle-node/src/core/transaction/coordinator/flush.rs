@@ -7,15 +7,19 @@
 //!
 //! A start that finds the marker completes the flush if it has committed
 //! (`datadir::index_definitions`). Within an `EXEC` or a script, the steps from the marker on are
-//! those of the enclosing transaction. Until then, later changes of definitions stay in memory too.
+//! those of the enclosing transaction, and a pending file takes the marker's place. That also has
+//! the later changes of definitions.
 
 use std::sync::atomic::Ordering;
+
+use eagle_pmem::TransactionId;
+use eagle_shard::spec::DatabaseAccess;
 
 use super::{TransactionState, TransactionWork};
 use crate::{
     core::{
         Core,
-        jobs::{BackgroundJob, JobTask},
+        jobs::{BackgroundJob, FlushKind, JobTask},
         rpc::merge::encode_error,
         transaction::fan_out::FanOutFailure,
     },
@@ -33,9 +37,13 @@ const STORE_ATTEMPTS_MAX: u8 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlushStep {
     Running,
-    Marking,
-    Committing,
-    Storing { attempt: u8 },
+    /// This step and the later ones have the ID of the enclosing transaction, if there is one.
+    Marking(Option<TransactionId>),
+    Committing(Option<TransactionId>),
+    Storing {
+        attempt: u8,
+        id: Option<TransactionId>,
+    },
 }
 
 /// Commits an `EXEC` or a script that has run such a flush.
@@ -55,7 +63,7 @@ pub(in crate::core::transaction) fn commit_enclosing(
 pub(in crate::core::transaction) fn abandon(home: &mut Core, conn: ConnId) {
     if home.ongoing.flushing_client.take_if(|client| *client == conn).is_some() {
         home.shared.has_uncommitted_flush.store(false, Ordering::SeqCst);
-        home.start_drop_job(&[], JobTask::StoreIndexDefinitions);
+        home.start_drop_job(&[], JobTask::StoreIndexDefinitions(None));
     }
 }
 
@@ -84,11 +92,11 @@ impl Core {
         mut state: Box<TransactionState>,
         now: TurnTime,
     ) {
-        state.has_pending_libraries = false;
+        let id = state.pending_libraries.take().expect("it has changed them");
         match self.ongoing.fan_outs[index as usize].failure {
             // The next start decides.
             Some(FanOutFailure::NotDurable) => self.conclude_transaction(index, *state, now),
-            _ => self.start_flush_job(index, state, JobTask::CommitLibraries),
+            _ => self.start_flush_job(index, state, JobTask::CommitLibraries(id)),
         }
     }
 
@@ -106,9 +114,9 @@ impl Core {
             }
             return self.conclude_transaction(index, *state, now);
         }
-        if let (Some(FlushStep::Storing { attempt }), Err(line)) = (state.flush, result) {
+        if let (Some(FlushStep::Storing { attempt, id }), Err(line)) = (state.flush, result) {
             if attempt < STORE_ATTEMPTS_MAX {
-                return self.store_definitions(index, state, attempt + 1);
+                return self.store_definitions(index, state, (attempt + 1, id));
             }
             match &mut state.work {
                 TransactionWork::MultiStep(command) => command.reply = encode_error(line),
@@ -134,33 +142,46 @@ impl Core {
         };
         match state.flush.take().expect("it is such a flush") {
             // Before a commit the job stores nothing, but later commands follow the publication.
-            FlushStep::Running if state.is_nested => self.store_definitions(index, state, 1),
-            FlushStep::Running if !is_refused => {
-                state.flush = Some(FlushStep::Marking);
-                self.start_flush_job(index, state, JobTask::MarkFlush(enclosing));
+            FlushStep::Running if state.is_nested => {
+                self.store_definitions(index, state, (1, None));
             }
-            FlushStep::Running | FlushStep::Marking => {
-                state.flush = Some(FlushStep::Committing);
+            FlushStep::Running if !is_refused => {
+                let kind = match (enclosing, fan_out.meta.spec.databases) {
+                    (Some(id), _) => FlushKind::Enclosed(id),
+                    (None, DatabaseAccess::All) => FlushKind::AllDatabases,
+                    (None, _) => FlushKind::OneDatabase,
+                };
+                state.flush = Some(FlushStep::Marking(enclosing));
+                self.start_flush_job(index, state, JobTask::MarkFlush(kind));
+            }
+            step @ (FlushStep::Running | FlushStep::Marking(_)) => {
+                let id = if let FlushStep::Marking(id) = step { id } else { None };
+                state.flush = Some(FlushStep::Committing(id));
                 eagle_pmem::reached!("index_flush_marked");
                 // The file is synced, so a power failure must not bring the keys back either.
                 fan_out.meta.durability = DurabilityLevel::Synced;
                 self.commit_transaction(index, state, now);
             }
             // Otherwise the next start decides.
-            FlushStep::Committing if fan_out.failure != Some(FanOutFailure::NotDurable) => {
+            FlushStep::Committing(id) if fan_out.failure != Some(FanOutFailure::NotDurable) => {
                 eagle_pmem::reached!("index_flush_committed");
                 self.shared.has_uncommitted_flush.store(false, Ordering::SeqCst);
-                self.store_definitions(index, state, 1);
+                self.store_definitions(index, state, (1, id));
             }
-            FlushStep::Committing | FlushStep::Storing { .. } => {
+            FlushStep::Committing(_) | FlushStep::Storing { .. } => {
                 self.conclude_transaction(index, *state, now);
             }
         }
     }
 
-    fn store_definitions(&mut self, index: u32, mut state: Box<TransactionState>, attempt: u8) {
-        state.flush = Some(FlushStep::Storing { attempt });
-        self.start_flush_job(index, state, JobTask::StoreIndexDefinitions);
+    fn store_definitions(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        (attempt, id): (u8, Option<TransactionId>),
+    ) {
+        state.flush = Some(FlushStep::Storing { attempt, id });
+        self.start_flush_job(index, state, JobTask::StoreIndexDefinitions(id));
     }
 
     /// Jobs are submitted at the end of the turn, when the flushed definitions are published.

@@ -209,9 +209,9 @@ impl Session {
     }
 
     /// Whether its running transaction started with too few replicas. `None` if it has none.
-    pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
+    pub(crate) fn transaction_write_refusal(&self) -> Option<Option<&'static str>> {
         let transaction = self.transaction.as_ref().filter(|_| self.is_executing_exec_queue());
-        transaction.map(|transaction| transaction.lacks_replicas)
+        transaction.map(|transaction| transaction.write_refusal)
     }
 
     /// Records the flags that a queued script declares.

@@ -62,7 +62,7 @@ impl ThreadConnection {
         let is_due = |(sent_ms, _): &(u64, Vec<u8>)| is_awake && can_send && sent_ms + lag_ms <= ms;
         while self.outbox.front().is_some_and(is_due) {
             let conn = *self.conn.get_or_insert_with(|| match from == to {
-                true => member.sim.connect_as(self.core, PeerAddr::Internal { holds_locks: false }),
+                true => member.sim.connect_as(self.core, PeerAddr::INTERNAL),
                 false => member.sim.connect(self.core),
             });
             self.outbox.pop_front().inspect(|(_, request)| member.sim.send(conn, request));

@@ -118,7 +118,10 @@ impl SimTarget {
                 let command = self.takes[*id as usize];
                 scope.member().sim.finish_job(command, result.clone().map(|()| 0));
             }
-            TargetAction::Sleep(_) | TargetAction::Propose(_) | TargetAction::ReportFailure(_) => {}
+            TargetAction::Sleep(_)
+            | TargetAction::SetAside(..)
+            | TargetAction::Propose(_)
+            | TargetAction::ReportFailure(_) => {}
         }
     }
 

@@ -1,0 +1,37 @@
+//! What the primary of a group does while only its own disk would have a write.
+
+use super::fixture::{LONG_TIMEOUT, TestGroup};
+use crate::group_network::words;
+
+#[test]
+fn a_group_of_three_refuses_writes_without_a_replica() {
+    // The replicas are full, and still vote. The error names the directive that allows it.
+    let group = TestGroup::formed(&LONG_TIMEOUT);
+    for node in [1, 2] {
+        assert_eq!(group.call(node, "CONFIG SET pool-size-max 1mb"), "OK");
+    }
+    let value = "v".repeat(100_000);
+    let refusal = group.wait_for("a refusal", || {
+        let reply = group.call(0, &format!("SET key:{} {value}", fastrand::u32(..)));
+        reply.starts_with("NOREPLICAS").then_some(reply)
+    });
+    assert!(refusal.contains("allow-single-copy yes"), "{refusal}");
+    assert_eq!(group.call(0, "EXISTS other"), "0");
+    assert_eq!(group.call(0, "CONFIG SET allow-single-copy yes"), "OK");
+    group.wait_for_reply(0, "SET other 1", "OK");
+}
+
+#[test]
+fn a_primary_without_its_only_replica_syncs_each_write() {
+    // So a sync that fails keeps the reply back, although `sync no` would never ask for one.
+    let options = ["--pool", "file", "--sync", "no", "--enable-debug-command", "yes"];
+    let mut group = TestGroup::new(&[&LONG_TIMEOUT[..], &options].concat(), None);
+    group.options[2].extend(words("--cluster-witness yes"));
+    (0..3).for_each(|node| group.start(node));
+    group.wait_for_replicas(1);
+    group.wait_for_voters();
+    group.stop(1, "KILL");
+    assert_eq!(group.call(0, "SET k before"), "OK");
+    assert_eq!(group.call(0, "DEBUG STORAGE FAIL-SYNC 5"), "OK");
+    assert_ne!(group.call(0, "SET k after"), "OK");
+}
