@@ -119,6 +119,9 @@ pub(super) fn state(
 
 /// Why the operator must not stop the next node yet, although this one serves.
 fn joining_reason(view: &AdminView) -> Option<&'static str> {
+    if view.config.follows_source() && !view.shared.primary_link.is_up() {
+        return Some("the group is not in sync with the server that it follows");
+    }
     let cluster = view.shared.cluster.view()?;
     let (voters, config) = (&cluster.raft.voters, &view.config.cluster);
     // The leader waits for a silent voter. The many learners of a cluster must stay ready
@@ -263,7 +266,7 @@ fn write_rejections(view: &AdminView) -> Vec<String> {
     if replica.primary.is_empty() && view.shared.replicas.copy_state() == CopyState::Refusing {
         reasons.push(
             "no replica is in sync, so only one disk would have a write. Repair a replica, or set \
-             'allow-single-copy yes'"
+             'single-copy-writes yes'"
                 .to_owned(),
         );
     }

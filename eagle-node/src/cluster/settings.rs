@@ -12,7 +12,7 @@ use std::{convert::Infallible, sync::Arc};
 use crate::{
     config::{Config, group::is_of_group},
     shared::SharedState,
-    topology::{GroupSettings, Topology},
+    topology::{GroupSettings, NodeId, Topology},
 };
 
 /// Keeps a node's configuration in step with the group's settings. The cluster thread owns it.
@@ -23,7 +23,7 @@ pub(super) struct SettingsSync {
 
 impl SettingsSync {
     /// Copies the settings that have changed in the topology into the configuration.
-    pub(super) fn adopt(&mut self, shared: &SharedState, topology: &Topology) {
+    pub(super) fn adopt(&mut self, shared: &SharedState, topology: &Topology, me: NodeId) {
         let agreed = topology.settings();
         if Arc::ptr_eq(agreed, &self.adopted) {
             return;
@@ -34,10 +34,12 @@ impl SettingsSync {
         }
         let (config, mut pairs) = (shared.config().1, Vec::new());
         for (name, setting) in &agreed.directives {
-            if before.directives.get(name).is_some_and(|known| known.version == setting.version) {
+            let known = before.directives.get(name).filter(|it| it.nodes.contains_key(&me));
+            let Some(replaced) = setting.nodes.get(&me) else { continue };
+            if known.is_some_and(|known| known.version == setting.version) {
                 continue;
             }
-            if !setting.replaced.contains(&config.launch.configured.get(name).cloned()) {
+            if !replaced.contains(&config.launch.configured.get(name).cloned()) {
                 tracing::info!(
                     "This node's configuration has changed '{name}', so that counts here"
                 );

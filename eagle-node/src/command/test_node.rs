@@ -25,9 +25,9 @@ use crate::{
     },
     origin::{ConnId, CoreId, PeerAddr, TurnTime},
     server::jobs::run_file_job,
-    shared::cluster::broadcast::BroadcastOrder,
     shared::{
         SharedState,
+        cluster::broadcast::BroadcastOrder,
         cluster::{ClusterView, RaftStatus},
         replication::{acks::AckCounter, replicas::ReplicaRegistry},
     },

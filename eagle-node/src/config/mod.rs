@@ -510,10 +510,12 @@ impl Config {
         if self.leaves_eviction_to_primary() { 0 } else { self.maxmemory }
     }
 
-    /// A member of a group or cluster always does, because it may be elected.
+    /// A member of a group or cluster always does, because it may be elected. So does a group that
+    /// follows another server.
     pub(crate) fn leaves_eviction_to_primary(&self) -> bool {
-        !self.replica.primary.is_empty()
-            && (self.replica.ignores_maxmemory || self.cluster.has_control_plane())
+        !self.replica.source.is_empty()
+            || !self.replica.primary.is_empty()
+                && (self.replica.ignores_maxmemory || self.cluster.has_control_plane())
     }
 
     /// The eviction settings for a shard.

@@ -87,8 +87,7 @@ use crate::{
         latency_events::LatencyEvent,
         replication::journal,
     },
-    origin::PeerAddr,
-    origin::{ConnId, CoreId, TurnTime},
+    origin::{ConnId, CoreId, PeerAddr, TurnTime},
     shared::{SharedState, colocation::KeyColocation},
     table::{CommandRow, names::RenamedCommands},
 };

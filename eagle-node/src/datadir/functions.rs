@@ -4,15 +4,15 @@
 //! background job, before any core (the thread of a shard) applies the change. A node without
 //! persistence has no such file.
 //!
-//! A change among the commands of an `EXEC` stays [pending](super::pending) until that commits.
+//! A change among the commands of an `EXEC` stays [pending] until that commits.
 
 use std::{io, path::Path, sync::Arc};
 
 use eagle_pmem::TransactionId;
 
 use super::{
-    pending,
     pools::{file_error, on_file},
+    transactions::pending,
 };
 use crate::{
     config::Config,
@@ -74,7 +74,7 @@ pub(crate) fn commit_change(
     shared: &SharedState,
     id: TransactionId,
 ) -> Result<(), LibraryChangeError> {
-    store(shared, &|path| pending::commit(path, id))
+    store(shared, &|path| pending::commit_or_restart(shared, path, id))
 }
 
 /// Stores or drops the libraries that a crash has left pending.

@@ -22,8 +22,8 @@ use eagle_resp::{Args, OwnedArgs, number::parse_u64};
 use eagle_shard::{command::args::is_keyword, search::IndexCatalog};
 
 use super::{
-    pending,
     pools::{file_error, on_file},
+    transactions::pending,
 };
 use crate::{
     client::{LoopbackListeners, connection::ServerConnection},
@@ -43,7 +43,7 @@ use crate::{
 pub(super) const FILE_NAME: &str = "eagle.search";
 /// Exists while a flush by itself may have removed the keys, but not yet the definitions. It has
 /// the ID of its run, and then [`ALL_DATABASES`] for `FLUSHALL`. An `EXEC` or a script keeps its
-/// definitions [pending](super::pending) instead.
+/// definitions [pending] instead.
 pub(super) const FLUSH_MARKER: &str = "eagle.flushing";
 const ALL_DATABASES: &str = " all";
 
@@ -343,7 +343,13 @@ pub(crate) fn mark_flush(shared: &SharedState, kind: FlushKind) {
                 file_ops::replace_even_if_full(&next, &bytes)?;
                 std::fs::File::open(&next)?.sync_all()?;
             }
-            file_ops::retry(|| pending::rename(&next, &pending::path_of(path, Some(id))))
+            file_ops::retry(|| pending::rename(&next, &pending::path_of(path, Some(id))))?;
+            if shared.features.version().allows_pending_files() {
+                return Ok(());
+            }
+            let line = format!("[{},{},{}]\n", id.epoch, id.coordinator, id.number);
+            let marker = path.with_file_name(FLUSH_MARKER);
+            file_ops::replace(&marker, &[line.as_bytes(), &bytes].concat())
         }
     }));
 }
@@ -371,10 +377,12 @@ pub(crate) fn store_current(
     // That flush stores them after its commit.
     if !shared.has_uncommitted_flush.load(Ordering::SeqCst) {
         store(shared, &|path| {
-            committed.map_or_else(|| pending::discard(path), |id| pending::commit(path, id))?;
-            let stored =
-                file_ops::read(path).map(|it| it.unwrap_or_else(|| IndexCatalog::default().dump()));
-            if !stored.is_ok_and(|stored| stored == bytes) {
+            let commit = |id| pending::commit_or_restart(shared, path, id);
+            committed.map_or_else(|| pending::discard(path), commit)?;
+            if bytes == IndexCatalog::default().dump() {
+                // This needs no space.
+                file_ops::remove(path)?;
+            } else if !file_ops::read(path).is_ok_and(|stored| stored.as_ref() == Some(&bytes)) {
                 file_ops::replace(path, &bytes)?;
             }
             file_ops::unlink(&path.with_file_name(FLUSH_MARKER))
@@ -389,13 +397,15 @@ pub(crate) fn store_current(
 /// A file or a pool cannot be read or written.
 pub(crate) fn recover_change(config: &Config) -> Result<(), StartError> {
     let [file, marker] = [FILE_NAME, FLUSH_MARKER].map(|name| config.data_dir().join(name));
-    // 0.4.0 leaves them in the marker, after a line with the ID.
+    // Before feature version 4, the marker has them too, after a line with the ID.
     let bytes = on_file(&marker, file_ops::read)?.unwrap_or_default();
     if let Some(end) = memchr::memchr(b'\n', &bytes)
         && let Ok((epoch, coordinator, number)) = serde_json::from_slice(&bytes[..end])
     {
         let next = pending::path_of(&file, Some(TransactionId { epoch, coordinator, number }));
-        on_file(&next, |next| file_ops::replace(next, &bytes[end + 1..]))?;
+        if !on_file(&next, file_ops::exists)? {
+            on_file(&next, |next| file_ops::replace(next, &bytes[end + 1..]))?;
+        }
         on_file(&marker, file_ops::remove)?;
     }
     pending::recover(config, &file)

@@ -10,7 +10,6 @@ pub(crate) mod contents;
 pub(crate) mod found_folder;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;
-mod pending;
 pub(crate) mod pool_dirs;
 pub(crate) mod pool_names;
 pub(crate) mod pools;

@@ -23,9 +23,9 @@ use crate::{
     cluster::driver::BusSocket,
     core::dispatch::protected_mode_error,
     origin::PeerAddr,
-    os::tcp_liveness::has_undelivered_data,
     os::{
         poll::has_peer_closed,
+        tcp_liveness::has_undelivered_data,
         tls::{endpoint::AcceptorConfig, fields::peer_names, loaded},
     },
     runtime::handles::NodeHandles,

@@ -45,7 +45,7 @@ const OVERSIZED_BYTES_MIN: usize = 1 << 20;
 /// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
 const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
 const NO_SECOND_COPY: &str = "NOREPLICAS No replica is in sync, so only one disk would have this \
-                              write. Repair a replica, or set 'allow-single-copy yes'";
+                              write. Repair a replica, or set 'single-copy-writes yes'";
 const FOLLOWS_SOURCE: &str =
     "READONLY This group follows another server. Send REPLICAOF TAKE OVER to replace that";
 /// The error for a write on a replica, also if the server became one while it waited.

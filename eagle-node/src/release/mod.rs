@@ -115,6 +115,11 @@ impl FeatureVersion {
         self.formats().cluster >= 4
     }
 
+    /// Whether a start of any release that opens the folder knows pending files.
+    pub(crate) fn allows_pending_files(self) -> bool {
+        self.formats().pool >= 12
+    }
+
     /// Whether the topology has the settings of a failover group.
     pub(crate) fn allows_group_settings(self) -> bool {
         self.formats().cluster >= 4

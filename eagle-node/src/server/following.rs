@@ -1,19 +1,17 @@
 //! The jobs of `REPLICAOF` that make a failover group follow another server, and take over from it
 //! ([`crate::replication::replica::source`]).
 
-use std::net::ToSocketAddrs;
-
 use super::jobs::JobContext;
 use crate::{
-    client::connection::{ConnectionError, ServerConnection},
+    client::connection::{ConnectionError, InfoReply, ServerConnection},
     cluster::ClusterChangeError,
     core::jobs::ClusterChange,
     replication::replica::{
         RoleChangeError,
-        source::{TakeoverError, pause_and_catch_up},
+        source::{self, TakeoverError},
     },
     shared::SharedState,
-    topology::{TopologyEntry, TopologyNode},
+    topology::{TopologyEntry, TopologyError},
 };
 
 /// The text is the error reply for the client.
@@ -30,7 +28,10 @@ pub(super) enum FollowingError {
     Loopback(#[from] ConnectionError),
     #[error("ERR No takeover from {0}: {1}")]
     Takeover(String, TakeoverError),
-    #[error("{0}. The other server stays paused: repeat the command, or send it CLIENT UNPAUSE")]
+    #[error(
+        "{0}. The other server stays paused. Repeat the command until it succeeds, or until INFO \
+         shows no eagle_source"
+    )]
     Unfinished(Box<Self>),
     #[error(transparent)]
     Proposal(#[from] ClusterChangeError),
@@ -44,42 +45,68 @@ pub(super) fn follow(
     context: &JobContext,
     source: &str,
 ) -> Result<(), FollowingError> {
-    let cluster = context.cluster.as_ref().ok_or(ClusterChangeError::Disabled)?;
     if !source.is_empty() {
-        let view = shared.cluster.view().ok_or(ClusterChangeError::Disabled)?;
-        if view.topology.nodes().any(|node| has_address(node, source)) {
+        // This finds a member at any address. The link reports a server that does not answer.
+        let info =
+            source::connect(shared, source).and_then(|mut it| it.request_info("replication"));
+        let own = ask_self(context, "replication")?;
+        if info.is_ok_and(|info| info.value("master_replid") == own.value("master_replid")) {
             return Err(FollowingError::OwnMember);
         }
-        let stream = context.loopback.connect(0).map_err(ConnectionError::Io)?;
-        let info = ServerConnection::loopback(stream).request_info("keyspace")?;
+        let info = ask_self(context, "keyspace")?;
         if (0..shared.config().1.databases).any(|db| info.value(&format!("db{db}")).is_some()) {
             return Err(FollowingError::HasKeys);
         }
     }
-    let entry = TopologyEntry::SetSource { source: source.to_owned() };
-    Ok(cluster.submit_change(ClusterChange::Propose(entry))?)
+    Ok(propose(context, TopologyEntry::SetSource { source: source.to_owned() })?)
+}
+
+fn propose(context: &JobContext, entry: TopologyEntry) -> Result<(), ClusterChangeError> {
+    let cluster = context.cluster.as_ref().ok_or(ClusterChangeError::Disabled)?;
+    cluster.submit_change(ClusterChange::Propose(entry))
+}
+
+fn ask_self(context: &JobContext, section: &'static str) -> Result<InfoReply, ConnectionError> {
+    let stream = context.loopback.connect(0).map_err(ConnectionError::Io)?;
+    ServerConnection::loopback(stream).request_info(section)
 }
 
 /// `REPLICAOF TAKE OVER`, on the primary of a group or on a plain replica.
 pub(super) fn take_over(shared: &SharedState, context: &JobContext) -> Result<(), FollowingError> {
+    let lock = shared.takeover.try_lock();
+    // Any later change of the group, such as a new primary that copies again, cancels the takeover.
+    let version = shared.cluster.view().map(|view| view.topology.version());
     let config = shared.config().1;
-    let is_group = config.cluster.is_failover_group();
-    let server = if is_group { &config.replica.source } else { &config.replica.primary };
+    let server = if version.is_some() { &config.replica.source } else { &config.replica.primary };
     let address = server.replace(' ', ":");
-    pause_and_catch_up(shared, server)
-        .map_err(|it| FollowingError::Takeover(address.clone(), it))?;
-    let result = match is_group {
-        true => follow(shared, context, ""),
-        false => context.replica_controller.replicate_from("").map_err(Into::into),
+    let refused = |error| FollowingError::Takeover(address.clone(), error);
+    if lock.is_err() {
+        return Err(refused(TakeoverError::InProgress));
+    }
+    let used_bytes = ask_self(context, "memory")?.number("used_memory").unwrap_or(0);
+    if !config.tiering && (1..used_bytes).contains(&config.maxmemory) {
+        return Err(refused(TakeoverError::TooLarge(used_bytes)));
+    }
+    let mut paused = source::pause_and_catch_up(shared, server).map_err(refused)?;
+    let entry = Box::new(TopologyEntry::SetSource { source: String::new() });
+    let result = match version
+        .map(|version| propose(context, TopologyEntry::IfVersion { version, entry }))
+    {
+        // An earlier attempt that had timed out may have been the change.
+        Some(Err(error))
+            if error.to_string() == TopologyError::Outdated.to_string()
+                && shared
+                    .cluster
+                    .view()
+                    .is_some_and(|it| it.topology.settings().source == *server) =>
+        {
+            source::resume(&mut paused);
+            return Err(refused(TakeoverError::GroupChanged));
+        }
+        Some(result) => result.map_err(FollowingError::from),
+        None => context.replica_controller.replicate_from("").map_err(Into::into),
     };
     result.map_err(|error| FollowingError::Unfinished(error.into()))?;
     tracing::warn!("This server has taken over from {address}, whose writes stay paused for a day");
     Ok(())
-}
-
-fn has_address(node: &TopologyNode, server: &str) -> bool {
-    let (at, (host, port)) = (&node.addresses, server.split_once(' ').unwrap_or_default());
-    let resolve = |host: &str| Vec::from_iter((host, 0).to_socket_addrs().into_iter().flatten());
-    port.parse().is_ok_and(|port| [at.port, at.tls_port].contains(&port))
-        && resolve(host).iter().any(|address| resolve(&at.host).contains(address))
 }

@@ -44,9 +44,9 @@ use crate::{
     import::{error::ImportError, files::ImportPlan, sync_files::remove_sync_snapshot},
     log::pluralize,
     origin::{CoreId, TurnTime},
-    os::clock::NodeClock,
     os::{
         address_space,
+        clock::NodeClock,
         cpus::{self, CpuPlacement},
         entropy::entropy,
         host::{self, oom},

@@ -127,6 +127,8 @@ pub struct SharedState {
     pub loading: LoadingProgress,
     /// The progress of a group's primary with the snapshot of its source.
     pub(crate) source_loading: LoadingProgress,
+    /// Locked during `REPLICAOF TAKE OVER`.
+    pub(crate) takeover: std::sync::Mutex<()>,
     /// How far their pools are written and synced.
     pub pool_positions: pool_positions::PoolPositions,
     /// Determines which transactions no crash can roll back.
@@ -399,6 +401,7 @@ impl SharedState {
             hot_keys_until_us: AtomicU64::new(0),
             publication_numbers: std::sync::OnceLock::new(),
             source_loading: <_>::default(),
+            takeover: <_>::default(),
         }
     }
 

@@ -64,7 +64,7 @@ fn value_reads(kind: &[u8]) -> &'static [(&'static str, &'static str)] {
         b"list" => &[("LRANGE", "0 -1")],
         b"set" => &[("SMEMBERS", "")],
         b"zset" => &[("ZRANGE", "0 -1 WITHSCORES")],
-        b"stream" => &[("XRANGE", "- +"), ("XINFO GROUPS", "")],
+        b"stream" => &[("XRANGE", "- +"), ("XINFO GROUPS", ""), ("XINFO STREAM", "")],
         b"ReJSON-RL" => &[("JSON.GET", "")],
         b"TSDB-TYPE" => &[("TS.RANGE", "- +")],
         b"vectorset" => &[("VRANGE", "- +")],
@@ -98,6 +98,14 @@ fn normalize(command: &str, reply: RespValue) -> RespValue {
         }
     };
     match command {
+        "XINFO STREAM" => {
+            let pairs = items.as_chunks::<2>().0.iter();
+            items = pairs
+                .filter(|pair| bytes(&pair[0]) == b"last-generated-id")
+                .flatten()
+                .cloned()
+                .collect();
+        }
         "SMEMBERS" => items.sort_by_cached_key(bytes),
         "HGETALL" => items.as_chunks_mut::<2>().0.sort_by_cached_key(|pair| bytes(&pair[0])),
         "ZRANGE" => items.iter_mut().skip(1).step_by(2).for_each(to_number),

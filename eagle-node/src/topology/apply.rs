@@ -7,6 +7,8 @@
 //! *leftover* keys on a node that does not own them. The *definitions* are the commands that create
 //! the search indexes of all nodes.
 
+use eagle_shard::slot::SlotId;
+
 use super::{
     GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,
     TopologyEntry, TopologyError, TopologyNode, TopologyProposal, slots::UNASSIGNED,
@@ -40,11 +42,7 @@ impl Topology {
 
     fn apply_entry(&mut self, entry: &TopologyEntry) -> Result<(), TopologyError> {
         match entry {
-            TopologyEntry::NodeJoin { admitted_by: Some((user, version)), .. }
-                if *version != self.shared_users().version_of(user) =>
-            {
-                Err(TopologyError::Outdated)
-            }
+            _ if self.is_outdated(entry) => Err(TopologyError::Outdated),
             TopologyEntry::NodeJoin { node, group, slots, feature_version_max, .. } => {
                 self.add_node((node, *feature_version_max), *group, slots)
             }
@@ -84,10 +82,7 @@ impl Topology {
             TopologyEntry::SetDirectives { values, configured } => {
                 self.set_directives(values, configured)
             }
-            TopologyEntry::SetSource { source } => {
-                self.set_source(source);
-                Ok(())
-            }
+            TopologyEntry::SetSource { source } => self.set_source(source),
             TopologyEntry::LoadScript { source, list_id } => self.load_script(source, *list_id),
             TopologyEntry::FlushScripts { list_id } => {
                 self.flush_scripts(*list_id);
@@ -108,11 +103,19 @@ impl Topology {
             TopologyEntry::FinalizeUpgrade { feature_version, nodes } => {
                 self.finalize_upgrade(*feature_version, nodes)
             }
-            TopologyEntry::IfVersion { version, entry } => match self.version == *version {
-                true => self.apply_entry(entry),
-                false => Err(TopologyError::Outdated),
-            },
+            TopologyEntry::IfVersion { entry, .. } => self.apply_entry(entry),
             TopologyEntry::IfUsers { version, entry } => self.apply_if_users(*version, entry),
+        }
+    }
+
+    /// Whether the version that an entry depends on has changed.
+    fn is_outdated(&self, entry: &TopologyEntry) -> bool {
+        match entry {
+            TopologyEntry::NodeJoin { admitted_by: Some((user, version)), .. } => {
+                *version != self.shared_users().version_of(user)
+            }
+            TopologyEntry::IfVersion { version, .. } => *version != self.version,
+            _ => false,
         }
     }
 
@@ -262,9 +265,9 @@ impl Topology {
     fn insert_node(&mut self, node: &TopologyNode) {
         let mut node = node.clone();
         node.addresses.limit_to(self.feature_version);
-        if let Some(earlier) = self.nodes.insert(node.id, node) {
-            self.forget_replaced_values(&earlier);
-        }
+        let id = node.id;
+        let is_new = self.nodes.insert(id, node).is_none();
+        self.review_settings(id, is_new);
     }
 
     fn forget_node(&mut self, node: NodeId) -> Result<(), TopologyError> {
@@ -280,7 +283,6 @@ impl Topology {
         self.leave_group(node)?;
         let removed = self.nodes.remove(&node).expect("it is a member");
         self.remember_former_member(&removed);
-        self.forget_replaced_values(&removed);
         self.cancel_key_migrations(node);
         Ok(())
     }
@@ -317,7 +319,10 @@ impl Topology {
             });
         }
         self.check_not_migrating(slots.iter(), to)?;
-        self.record_new_owner(slots, from, to);
+        // `redis-cli --cluster fix` unassigns a slot that is half moved, and then moves the rest.
+        let keeps_keys =
+            |slot: &SlotId| to.is_none() && self.key_migrations.contains_key(&slot.get());
+        self.record_new_owner(&slots.iter().filter(|slot| !keeps_keys(slot)).collect(), from, to);
         self.slots.assign(slots, number);
         for slot in slots.iter() {
             self.key_migrations.remove(&slot.get());

@@ -1,10 +1,9 @@
 //! The settings of a failover group: the directives that `CONFIG SET` has changed on a primary, and
 //! the server that the group follows.
 //!
-//! Such a change *replaces* the values that the nodes' configurations had at that time. A node
-//! whose configuration has any other value keeps that, because an operator has changed it since. So
-//! a node needs no record of its earlier files, and one with an empty folder decides as its
-//! predecessor did.
+//! Such a change *replaces* the value that each node's configuration had at that time, until the
+//! node announces another one: an operator has then changed its file. A node that joins later takes
+//! the change if it has one of the replaced values.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +19,9 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 
 /// The values of the group's directives by name, except those that have their defaults.
 pub type DirectiveValues = BTreeMap<String, String>;
+
+/// Values of one directive in the configurations of nodes. `None` is the default.
+type ConfiguredValues = BTreeSet<Option<String>>;
 
 /// What a node announces of the group's directives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +39,10 @@ pub struct SharedSetting {
     pub value: String,
     /// The version of the topology before the change. A repetition of a value has another.
     pub version: u64,
-    /// The configured values that it replaces. `None` is the default.
-    pub replaced: BTreeSet<Option<String>>,
+    /// The values that it has replaced on any node.
+    replaced: ConfiguredValues,
+    /// The nodes on which it counts, while they have one of these values.
+    pub nodes: BTreeMap<NodeId, ConfiguredValues>,
 }
 
 /// See the [module](self).
@@ -77,11 +81,7 @@ impl Topology {
         self.nodes().filter_map(|node| Some((node.id, node.addresses.settings.as_deref()?)))
     }
 
-    fn configured_values(&self, name: &str) -> BTreeSet<Option<String>> {
-        self.node_settings().map(|(_, own)| own.configured.get(name).cloned()).collect()
-    }
-
-    /// Changes directives for all nodes. `configured` is the proposer's, which it may not have
+    /// Changes directives for all nodes. `configured` is the primary's, which it may not have
     /// announced yet.
     pub(super) fn set_directives(
         &mut self,
@@ -91,35 +91,55 @@ impl Topology {
         if values.values().any(|value| value.len() > VALUE_BYTES_MAX) {
             return Err(TopologyError::ValueTooLong);
         }
+        let primary = self.failover_group().map(|group| group.primary);
         for (name, value) in values {
-            let mut replaced = self.configured_values(name);
-            replaced.insert(configured.get(name).cloned());
-            let setting = SharedSetting { value: value.clone(), version: self.version, replaced };
+            let of = |values: &DirectiveValues| values.get(name).cloned();
+            let earlier = self.settings.directives.get(name);
+            let mut replaced = earlier.map(|it| it.replaced.clone()).unwrap_or_default();
+            replaced.extend(self.node_settings().map(|(_, own)| of(&own.configured)));
+            replaced.insert(of(configured));
+            let possible_values = |node: &TopologyNode| match &node.addresses.settings {
+                _ if Some(node.id) == primary => [of(configured)].into(),
+                // It may not have announced a `CONFIG REWRITE` yet.
+                Some(own) => [of(&own.configured), of(&own.current)].into(),
+                None => replaced.clone(),
+            };
+            let nodes = self.nodes().map(|node| (node.id, possible_values(node))).collect();
+            let (value, version) = (value.clone(), self.version);
+            let setting = SharedSetting { value, version, replaced, nodes };
             Arc::make_mut(&mut self.settings).directives.insert(name.clone(), setting);
         }
         Ok(())
     }
 
-    pub(super) fn set_source(&mut self, source: &str) {
+    pub(super) fn set_source(&mut self, source: &str) -> Result<(), TopologyError> {
+        if source.len() > VALUE_BYTES_MAX {
+            return Err(TopologyError::ValueTooLong);
+        }
         source.clone_into(&mut Arc::make_mut(&mut self.settings).source);
+        Ok(())
     }
 
-    /// Forgets the replaced values that this earlier record of a node was the last to have. If an
-    /// operator configures one of them again, that is a change too.
-    pub(super) fn forget_replaced_values(&mut self, earlier: &TopologyNode) {
-        let Some(earlier) = &earlier.addresses.settings else { return };
-        for name in Vec::from_iter(self.settings.directives.keys().cloned()) {
-            let value = earlier.configured.get(&name).cloned();
-            if self.configured_values(&name).contains(&value) {
-                continue;
-            }
-            let directives = &mut Arc::make_mut(&mut self.settings).directives;
-            let replaced = &mut directives.get_mut(&name).expect("it was listed").replaced;
-            replaced.remove(&value);
-            if replaced.is_empty() {
-                directives.remove(&name);
-            }
+    /// Decides which settings count on a node that has just joined or announced itself. One that
+    /// counts on no node ends.
+    pub(super) fn review_settings(&mut self, id: NodeId, is_new: bool) {
+        if self.settings.directives.is_empty() {
+            return;
         }
+        let own = self.nodes[&id].addresses.settings.as_deref();
+        Arc::make_mut(&mut self.settings).directives.retain(|name, setting| {
+            if is_new {
+                setting.nodes.insert(id, setting.replaced.clone());
+            }
+            if let Some(value) = own.map(|own| own.configured.get(name).cloned())
+                && let Some(possible) = setting.nodes.remove(&id)
+                && (possible.contains(&value) || value.as_ref() == Some(&setting.value))
+            {
+                setting.nodes.insert(id, [value].into());
+            }
+            setting.nodes.retain(|node, _| self.nodes.contains_key(node));
+            !setting.nodes.is_empty()
+        });
     }
 
     /// The nodes that would evict keys which the primary keeps, if they took over this many bytes.
@@ -188,14 +208,16 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_ends_when_no_configuration_has_the_value_that_it_replaces() {
-        // The files change from 20 to 100, one after the other. A return to 20 must not revive 80.
+    fn a_setting_ends_on_each_node_whose_configuration_changes() {
+        // That holds for a value that another node has too. The setting ends with the last node.
         let mut topology = two_nodes([20, 20]);
         let values = [("maxmemory".to_owned(), "80".to_owned())].into();
         let change = TopologyEntry::SetDirectives { values, configured: limit(20) };
-        apply(&mut topology, [change, announces(1, 100, 100)]);
-        let replaced = &topology.settings().directives["maxmemory"].replaced;
-        assert_eq!(*replaced, [Some("20".to_owned())].into());
+        apply(&mut topology, [change, announces(1, 80, 80), announces(2, 20, 80)]);
+        assert_eq!(topology.settings().directives["maxmemory"].nodes.len(), 2, "it has rewritten");
+        apply(&mut topology, [announces(1, 20, 20)]);
+        let nodes = &topology.settings().directives["maxmemory"].nodes;
+        assert_eq!(Vec::from_iter(nodes.keys()), [&id(2)]);
         apply(&mut topology, [announces(2, 100, 100)]);
         assert!(topology.settings().are_empty());
     }

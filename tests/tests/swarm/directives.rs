@@ -71,7 +71,8 @@ const NOT_DRAWN: &[(&str, &str)] = &[
     (
         "accept-damage cluster-wait-for-replicas cluster-replica-async cluster-allow-reads-when-down \
          replica-read-only replica-ignore-maxmemory skip-unknown import-mode rdb-target \
-         backup-interval backup-retention cluster-replica-no-failover appendonly allow-single-copy",
+         backup-interval backup-retention cluster-replica-no-failover appendonly \
+         single-copy-writes",
         "they give up a promise that the oracle checks",
     ),
     (

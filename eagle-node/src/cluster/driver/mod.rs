@@ -83,10 +83,10 @@ use super::{
 };
 use crate::{
     client::LoopbackListeners,
-    cluster::settings::SettingsSync,
     cluster::{
         ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, NodeAddress, NodeStatus,
         PrimaryLease, RaftTuning, RpcError, StateWrite, StoreError, WaiterId,
+        settings::SettingsSync,
     },
     config::Config,
     core::{
@@ -680,7 +680,7 @@ impl ClusterThread {
         let mut view = self.control_plane.view();
         // These come first, so that a new primary has them when it learns of its election.
         self.sync_users();
-        self.settings.adopt(&self.shared, &view.topology);
+        self.settings.adopt(&self.shared, &view.topology, view.me);
         self.publish_members();
         view.raft.leader = view.raft.leader.filter(|_| is_active);
         let requested_us = self.lease.renew(self.control_plane.last_lease_tick());

@@ -40,7 +40,7 @@ pub const GROUPS: &[DirectiveGroup] = &[
         "load-snapshot skip-unknown import-mode appenddirname appendfilename aof-*"),
     group("Replication", "replication.md", "repl* master* min-replicas-*"),
     group("Failover groups", "failover-groups.md",
-        "failover-group primary-port sentinel-* cluster-witness allow-single-copy"),
+        "failover-group primary-port sentinel-* cluster-witness single-copy-writes"),
     group("Nodes of a cluster or failover group", "cluster.md",
         "cluster-* availability-zone deployment-name shard-ports"),
     group("Logs and monitoring", "monitoring.md",

@@ -584,7 +584,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Whether clients of sentinel-port must log in as one of this node's users. With \
                'no', everybody who reaches it can read the addresses of the nodes, and only \
                SENTINEL FAILOVER needs a login."),
-    live("allow-single-copy", ValueFormat::Flag, "no",
+    live("single-copy-writes", ValueFormat::Flag, "no",
         ConfigField::Flag(field!(cluster.allows_single_copy)),
         "let a group's primary write as usual without a replica")
         .long("Whether the primary of a failover group acknowledges writes as usual while no \

@@ -142,7 +142,7 @@ impl Core {
     pub(super) fn skip_earlier_publications(&mut self, conn: ConnId, subscription: Subscription) {
         if !self.has_delivered_all() {
             let first = self.shared.publication_numbers(self.cores).count(self.id);
-            self.ongoing.keyspace_events.late_subscriptions.push((first, conn, subscription));
+            self.ongoing.keyspace_events.late_subscriptions.add(first, conn, subscription);
             self.engine.publication_gates.end_runs(conn);
         }
     }

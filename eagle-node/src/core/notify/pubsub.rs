@@ -286,9 +286,7 @@ impl Core {
         mut shared: Option<Arc<SharedCopy>>,
     ) -> u64 {
         let mut receivers = self.receivers(kind, channel);
-        for (_, conn, subscription) in &self.ongoing.keyspace_events.late_subscriptions {
-            receivers.remove(*conn, subscription, (kind, channel));
-        }
+        receivers.remove_late(&self.ongoing.keyspace_events.late_subscriptions, (kind, channel));
         let name: &[u8] = if kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut count =
             self.push_to_clients(&receivers.by_channel, &[name, channel], message, &mut shared);

@@ -310,21 +310,45 @@ pub(super) struct MessageReceivers {
     pub(super) by_pattern: Vec<(ChannelName, SmallVec<ConnId, 2>)>,
 }
 
+/// The subscriptions that only begin with a later publication.
+#[derive(Debug, Default)]
+pub(super) struct LateSubscriptions {
+    /// With the numbers of those publications, in ascending order.
+    order: VecDeque<(u64, (ConnId, Subscription))>,
+    /// How often each one is in `order`.
+    counts: AHashMap<(ConnId, Subscription), u32>,
+}
+
+impl LateSubscriptions {
+    pub(super) fn add(&mut self, first: u64, conn: ConnId, subscription: Subscription) {
+        *self.counts.entry((conn, subscription.clone())).or_default() += 1;
+        self.order.push_back((first, (conn, subscription)));
+    }
+
+    /// Forgets those that get the publication with this number.
+    #[inline]
+    fn begin(&mut self, number: u64) {
+        while let Some((_, key)) = self.order.pop_front_if(|(first, _)| *first <= number) {
+            if let Some(count @ 2..) = self.counts.remove(&key) {
+                self.counts.insert(key, count - 1);
+            }
+        }
+    }
+}
+
 impl MessageReceivers {
-    /// Removes a client's subscription from those that get a message on this channel.
-    pub(super) fn remove(
-        &mut self,
-        conn: ConnId,
-        own: &Subscription,
-        (kind, channel): (SubscriptionKind, &[u8]),
-    ) {
-        let is_pattern = own.0 == SubscriptionKind::Pattern;
-        let patterns = self.by_pattern.iter_mut().filter(|(name, _)| is_pattern && *name == own.1);
-        let named = (own.0 == kind && *own.1 == *channel).then_some(&mut self.by_channel);
-        patterns
-            .map(|(_, clients)| clients)
-            .chain(named)
-            .for_each(|all| all.retain(|it| *it != conn));
+    /// Removes the subscriptions that have not begun from those that get a message on this channel.
+    pub(super) fn remove_late(&mut self, late: &LateSubscriptions, of: (SubscriptionKind, &[u8])) {
+        if late.order.is_empty() {
+            return;
+        }
+        let remove = |subscription: Subscription, clients: &mut SmallVec<ConnId, 2>| {
+            clients.retain(|conn| !late.counts.contains_key(&(*conn, subscription.clone())));
+        };
+        remove((of.0, of.1.into()), &mut self.by_channel);
+        for (pattern, clients) in &mut self.by_pattern {
+            remove((SubscriptionKind::Pattern, pattern.clone()), clients);
+        }
     }
 
     /// Each client, once for each of its subscriptions.
@@ -356,8 +380,7 @@ pub(crate) struct KeyspaceEvents {
     pub(super) pending: VecDeque<Option<PendingPublication>>,
     /// The bytes of the messages that have had to wait, since none was pending.
     pub(super) waiting_bytes: usize,
-    /// The subscriptions that only begin with the publication of this number, in ascending order.
-    pub(super) late_subscriptions: Vec<(u64, ConnId, Subscription)>,
+    pub(super) late_subscriptions: LateSubscriptions,
     /// The last gate that each core has settled.
     settled: Vec<u64>,
     /// The clients whose next command waits until so many are delivered, in ascending order.
@@ -409,9 +432,7 @@ impl KeyspaceEvents {
 
     /// Counts the next one as delivered, and returns it if it was pending.
     pub(super) fn advance(&mut self) -> Option<PendingPublication> {
-        if !self.late_subscriptions.is_empty() {
-            self.late_subscriptions.retain(|(first, ..)| *first > self.delivered);
-        }
+        self.late_subscriptions.begin(self.delivered);
         self.delivered += 1;
         self.pending.pop_front().flatten()
     }

@@ -89,7 +89,7 @@ pub enum ReportPayload {
 }
 
 /// The kinds of subscriptions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SubscriptionKind {
     /// A channel, by exact name.
     Channel,

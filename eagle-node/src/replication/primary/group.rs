@@ -311,8 +311,18 @@ impl ReplicationSource {
         let group = &config.cluster;
         let applies =
             group.is_failover_group() && group.waits_for_replicas && !group.allows_single_copy;
-        let replicas = if applies { in_sync.sync_replica_count() } else { 0 };
+        let mut replicas = if applies { in_sync.sync_replica_count() } else { 0 };
         let is_alone = in_sync.is_only_copy();
+        if let Some(view) = (is_alone && replicas > 1).then(|| self.shared.cluster.view()).flatten()
+        {
+            // A lost node and its replacement are one replica.
+            let has_data = view
+                .topology
+                .nodes()
+                .filter(|it| !it.addresses.is_witness && !it.addresses.is_async);
+            let paired = has_data.filter(|it| view.topology.predecessor_of(it).is_some()).count();
+            replicas = replicas.saturating_sub(paired / 2).max(1);
+        }
         *alone_since_ms = (is_alone && replicas > 1).then(|| alone_since_ms.unwrap_or(now_ms));
         let state = match *alone_since_ms {
             Some(since_ms) if now_ms >= since_ms + REPLICA_WAIT_MS => CopyState::Refusing,

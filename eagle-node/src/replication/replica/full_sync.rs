@@ -83,12 +83,15 @@ fn copy_source(
     let (bytes, kind) = receive(link, connection, &mut file, config.data_dir())?;
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
     check_snapshot(&link.context, &file, kind)?;
+    // A takeover may rely on the present data. No further one begins while the link is down.
+    drop(shared.takeover.lock());
     link.discard_stream(&config)?;
     let mut loader = ShardedLoader::open(&link.context.listeners, config.import.skips_unknown)?;
     loader.delete_all_data()?;
     let (progress, name) = (&shared.source_loading, format!("{FULL_SYNC_MARKER}{}", link.primary));
     progress.begin_import(bytes, unix_ms());
-    let options = LoadOptions { loading: progress, ..load_options(&shared, &config) };
+    let options =
+        LoadOptions { loading: progress, may_evict: false, ..load_options(&shared, &config) };
     let loaded = rdb::load(&file, Path::new(&name), &mut loader, options);
     progress.end_import(0, unix_ms());
     let loaded = loaded?;

@@ -43,9 +43,9 @@ use crate::{
     import::files::unix_ms,
     os::{entropy::entropy, poll::poll_sockets},
     replication::user_barrier::UserWait,
-    shared::replication::data_set::DataSetRecord,
     shared::{
         cluster::healing::HealingSchedule,
+        replication::data_set::DataSetRecord,
         replication::primary_link::{PrimaryConnection, SyncKind},
     },
 };

@@ -52,8 +52,10 @@ use crate::{
         files::{await_marker_removal, unix_ms, write_import_marker},
     },
     os::{clock::NodeClock, threads::spawn_named},
-    shared::replication::data_set::DataSetRecord,
-    shared::{SharedState, cluster::failover_group::UNKNOWN_PRIMARY, status::events::EventKind},
+    shared::{
+        SharedState, cluster::failover_group::UNKNOWN_PRIMARY,
+        replication::data_set::DataSetRecord, status::events::EventKind,
+    },
     topology::GroupId,
 };
 

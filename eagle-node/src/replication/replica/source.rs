@@ -49,6 +49,12 @@ pub(crate) enum TakeoverError {
     OtherServer,
     #[error("its writes arrive faster than they are applied here")]
     Lagging,
+    #[error("another takeover is running")]
+    InProgress,
+    #[error("the group has changed meanwhile")]
+    GroupChanged,
+    #[error("its data needs {0} bytes here, which exceeds 'maxmemory'")]
+    TooLarge(u64),
     #[error(transparent)]
     Connection(#[from] ConnectionError),
 }
@@ -88,8 +94,11 @@ impl RoleSwitcher {
 }
 
 /// Pauses the writes of the server that this one replicates or follows, and waits until all of them
-/// are applied here. That server stays paused unless this fails.
-pub(crate) fn pause_and_catch_up(shared: &SharedState, server: &str) -> Result<(), TakeoverError> {
+/// are applied here. That server stays paused unless this fails, or the result is [`resume`]d.
+pub(crate) fn pause_and_catch_up(
+    shared: &SharedState,
+    server: &str,
+) -> Result<ServerConnection, TakeoverError> {
     if !shared.primary_link.is_up() {
         return Err(TakeoverError::NotStreaming);
     }
@@ -99,11 +108,7 @@ pub(crate) fn pause_and_catch_up(shared: &SharedState, server: &str) -> Result<(
     if shared.failover_group().is_some_and(|group| group.replicas().any(is_behind)) {
         return Err(TakeoverError::ReplicasBehind);
     }
-    let config = shared.config().1;
-    let mut source =
-        ServerConnection::connect(server, &config, tls_proxy::connect, <_>::default())?;
-    source.timeout = CATCH_UP_TIMEOUT;
-    source.authenticate(&config, None)?;
+    let mut source = connect(shared, server)?;
     // This keeps the pause short.
     catch_up(shared, &mut source)?;
     let paused_at = Instant::now();
@@ -114,9 +119,29 @@ pub(crate) fn pause_and_catch_up(shared: &SharedState, server: &str) -> Result<(
         if paused_at.elapsed() < FIRST_PAUSE { Ok(()) } else { Err(TakeoverError::Lagging) }
     });
     if result.is_err() {
-        let _ = source.call_for_line(&[b"CLIENT", b"UNPAUSE"]);
+        resume(&mut source);
     }
-    result
+    result.map(|()| source)
+}
+
+/// Opens a connection for commands, with the login of a replica.
+pub(crate) fn connect(
+    shared: &SharedState,
+    server: &str,
+) -> Result<ServerConnection, ConnectionError> {
+    let config = shared.config().1;
+    let mut source =
+        ServerConnection::connect(server, &config, tls_proxy::connect, <_>::default())?;
+    source.timeout = CATCH_UP_TIMEOUT;
+    source.authenticate(&config, None)?;
+    Ok(source)
+}
+
+/// Ends the pause of a takeover that has not happened.
+pub(crate) fn resume(source: &mut ServerConnection) {
+    if let Err(error) = source.call_for_line(&[b"CLIENT", b"UNPAUSE"]) {
+        tracing::warn!("The other server may still be paused, so send it CLIENT UNPAUSE: {error}");
+    }
 }
 
 fn pause(source: &mut ServerConnection, duration: Duration) -> Result<(), ConnectionError> {

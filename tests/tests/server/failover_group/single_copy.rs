@@ -15,9 +15,9 @@ fn a_group_of_three_refuses_writes_without_a_replica() {
         let reply = group.call(0, &format!("SET key:{} {value}", fastrand::u32(..)));
         reply.starts_with("NOREPLICAS").then_some(reply)
     });
-    assert!(refusal.contains("allow-single-copy yes"), "{refusal}");
+    assert!(refusal.contains("single-copy-writes yes"), "{refusal}");
     assert_eq!(group.call(0, "EXISTS other"), "0");
-    assert_eq!(group.call(0, "CONFIG SET allow-single-copy yes"), "OK");
+    assert_eq!(group.call(0, "CONFIG SET single-copy-writes yes"), "OK");
     group.wait_for_reply(0, "SET other 1", "OK");
 }
 

@@ -4,6 +4,8 @@
 //!
 //! Each transaction has an *epoch*, a number that increases periodically.
 
+pub(super) mod pending;
+
 use std::path::PathBuf;
 
 use eagle_pmem::{PoolError, PoolFile, TransactionId, TransactionMark};

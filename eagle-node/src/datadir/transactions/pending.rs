@@ -11,18 +11,26 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
 use eagle_pmem::TransactionId;
 
-use super::{
-    pools::{self, on_file, pool_error},
-    transactions::UnresolvedTransactions,
+use super::UnresolvedTransactions;
+use crate::{
+    config::Config,
+    datadir::pools::{self, on_file, pool_error},
+    file_ops,
+    os::start_error::StartError,
+    shared::{SharedState, shutdown::RestartReason},
 };
-use crate::{config::Config, file_ops, os::start_error::StartError};
+
+/// Far longer than the main thread takes to restart the server.
+const RESTART_WAIT: Duration = Duration::from_secs(10);
 
 /// The pending version of a file. Without an ID, no start takes it.
-pub(super) fn path_of(file: &Path, id: Option<TransactionId>) -> PathBuf {
+pub(in crate::datadir) fn path_of(file: &Path, id: Option<TransactionId>) -> PathBuf {
     let mut path = file.as_os_str().to_owned();
     path.push("-pending");
     if let Some(TransactionId { epoch, coordinator, number }) = id {
@@ -53,32 +61,50 @@ fn parse_id(suffix: &str) -> Option<TransactionId> {
 }
 
 /// Renames a file within its directory, durably.
-pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+pub(in crate::datadir) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     file_ops::retry(|| file_ops::sync_dir(file_ops::directory_of(to)))
 }
 
 /// Replaces a file with the version of a transaction that has committed, if there is one.
-pub(super) fn commit(file: &Path, id: TransactionId) -> io::Result<()> {
+fn commit(file: &Path, id: TransactionId) -> io::Result<()> {
     let pending = path_of(file, Some(id));
     file_ops::retry(|| if file_ops::exists(&pending)? { rename(&pending, file) } else { Ok(()) })?;
     discard(file)
 }
 
+/// The same on a running server. The pools soon forget that the transaction has committed, so after
+/// a failure the server restarts before it releases the locks.
+pub(in crate::datadir) fn commit_or_restart(
+    shared: &SharedState,
+    file: &Path,
+    id: TransactionId,
+) -> io::Result<()> {
+    commit(file, id).inspect_err(|error| {
+        if file_ops::exists(&path_of(file, Some(id))).unwrap_or(true) {
+            tracing::error!(
+                "'{}' cannot be replaced: {error}. The server restarts",
+                file.display()
+            );
+            shared.restart.get_or_init(|| RestartReason::Storage);
+            thread::sleep(RESTART_WAIT);
+        }
+    })
+}
+
 /// Removes all pending versions of a file, which has a later one.
-pub(super) fn discard(file: &Path) -> io::Result<()> {
+pub(in crate::datadir) fn discard(file: &Path) -> io::Result<()> {
     find(file)?.iter().try_for_each(|(path, _)| file_ops::remove(path))
 }
 
 /// Decides on the versions that a crash has left pending. The pools must still have the marks of
 /// their transactions, so this precedes resharding and recovery.
-pub(super) fn recover(config: &Config, file: &Path) -> Result<(), StartError> {
+pub(in crate::datadir) fn recover(config: &Config, file: &Path) -> Result<(), StartError> {
     let mut ids = Vec::from_iter(on_file(file, find)?.into_iter().filter_map(|(_, id)| id));
     if !ids.is_empty() {
         let transactions = scan_pools(config)?;
         ids.retain(|id| transactions.has_committed(*id));
     }
-    // A failed rename may have left an earlier one.
     let last = ids.into_iter().max_by_key(|id| (id.epoch, id.number));
     on_file(file, |file| last.map_or_else(|| discard(file), |id| commit(file, id)))
 }
