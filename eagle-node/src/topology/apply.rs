@@ -7,8 +7,6 @@
 //! *leftover* keys on a node that does not own them. The *definitions* are the commands that create
 //! the search indexes of all nodes.
 
-use eagle_shard::slot::SlotId;
-
 use super::{
     GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,
     TopologyEntry, TopologyError, TopologyNode, TopologyProposal, slots::UNASSIGNED,
@@ -48,7 +46,9 @@ impl Topology {
             }
             TopologyEntry::NodeAddress { node } => self.update_node(node),
             TopologyEntry::NodeForget { node } => self.forget_node(*node),
-            TopologyEntry::SlotAssign { slots, from, to } => self.assign_slots(slots, *from, *to),
+            TopologyEntry::SlotAssign { slots, from, to, keeps_keys } => {
+                self.assign_slots(slots, *from, *to, *keeps_keys)
+            }
             TopologyEntry::SlotMigrating { slot, from, to } => {
                 self.set_migrating(*slot, *from, *to)
             }
@@ -302,6 +302,7 @@ impl Topology {
         slots: &SlotSet,
         from: Option<NodeId>,
         to: Option<NodeId>,
+        keeps_keys: bool,
     ) -> Result<(), TopologyError> {
         let number = match to {
             None => None,
@@ -319,10 +320,7 @@ impl Topology {
             });
         }
         self.check_not_migrating(slots.iter(), to)?;
-        // `redis-cli --cluster fix` unassigns a slot that is half moved, and then moves the rest.
-        let keeps_keys =
-            |slot: &SlotId| to.is_none() && self.key_migrations.contains_key(&slot.get());
-        self.record_new_owner(&slots.iter().filter(|slot| !keeps_keys(slot)).collect(), from, to);
+        self.record_new_owner(slots, from.filter(|_| !keeps_keys), to);
         self.slots.assign(slots, number);
         for slot in slots.iter() {
             self.key_migrations.remove(&slot.get());

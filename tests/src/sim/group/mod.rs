@@ -206,7 +206,12 @@ impl SimGroup {
         self.world.propose(
             0,
             1,
-            change(TopologyEntry::SlotAssign { slots, from: None, to: Some(primary) }),
+            change(TopologyEntry::SlotAssign {
+                slots,
+                from: None,
+                to: Some(primary),
+                keeps_keys: false,
+            }),
         )?;
         for node in 1..self.nodes {
             self.world.meet(node, 1, 0)?;

@@ -136,9 +136,9 @@ fn the_calls_that_data_depends_on_may_fail() {
         ("flush", "sync data", 1, true),
         ("flush", "remove data/eagle.search", 1, true),
         ("flush in EXEC", "sync data", 1, true),
-        ("flush in EXEC", "rename data/eagle.search-pending-#-#-#", 1, true),
+        ("flush in EXEC", "rename data/eagle.search-pending-*", 1, true),
         ("flush in a script", "sync data", 1, true),
-        ("flush in a script", "rename data/eagle.search-pending-#-#-#", 1, true),
+        ("flush in a script", "rename data/eagle.search-pending-*", 1, true),
         // The log's thread, after a probe, and that of a DNS lookup.
         ("recover", "create thread", 2, false),
         ("restore a bucket", "create thread", 1, false),
