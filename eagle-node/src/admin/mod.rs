@@ -183,7 +183,7 @@ pub(crate) fn respond(path: &str, view: Option<&AdminView>, access: AdminAccess)
             let (state, reasons) = state::state(view, access);
             let body = serde_json::json!({ "state": state.name(), "reasons": reasons });
             let is_ok = state == state::ReadinessState::Ready
-                || endpoint != AdminRoute::Ready && state == state::ReadinessState::RefusingWrites
+                || endpoint != AdminRoute::Ready && state.is_serving()
                 || endpoint == AdminRoute::Started
                     && view.is_some_and(state::is_waiting_for_cluster);
             AdminResponse::new(if is_ok { 200 } else { 503 }, JSON, pretty_json(&body))

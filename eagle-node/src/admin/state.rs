@@ -37,6 +37,11 @@ pub(super) enum ReadinessState {
 }
 
 impl ReadinessState {
+    /// Whether a load balancer may send clients.
+    pub(super) fn is_serving(self) -> bool {
+        matches!(self, Self::Ready | Self::Joining | Self::RefusingWrites)
+    }
+
     /// All states.
     pub(super) const ALL: [Self; 8] = [
         Self::Starting,
@@ -147,11 +152,7 @@ pub(super) fn reasons_against_primary(
     access: AdminAccess,
 ) -> Vec<String> {
     let (state, reasons) = state(view, access);
-    let is_serving = matches!(
-        state,
-        ReadinessState::Ready | ReadinessState::Joining | ReadinessState::RefusingWrites
-    );
-    let Some(view) = view.filter(|_| is_serving) else { return reasons };
+    let Some(view) = view.filter(|_| state.is_serving()) else { return reasons };
     let role = role(view);
     if role != "primary" {
         vec![format!("this node is a {role}")]

@@ -121,8 +121,10 @@ fn share_directives(
 ) -> Result<i64, SharingError> {
     let (config, pairs) = (shared.config().1, args.pairs());
     let changed = config.with_changes(&pairs, args.is_local).map_err(SharingError::Directive)?;
-    let (values, configured) = (changed.named_group_values(&pairs), changed.launch.configured);
-    let entry = TopologyEntry::SetDirectives { values, configured };
+    let (values, current) = (changed.named_group_values(&pairs), changed.current_group_values());
+    let defaults = values.keys().filter(|name| !current.contains_key(*name)).cloned().collect();
+    let entry =
+        TopologyEntry::SetDirectives { values, defaults, configured: changed.launch.configured };
     cluster.submit_change(ClusterChange::Propose(entry)).map_err(SharingError::Proposal)?;
     let mut own = args.only(|name| !is_of_group(name));
     if Config::needs_runtime(&pairs) {

@@ -343,7 +343,7 @@ pub(crate) fn mark_flush(shared: &SharedState, kind: FlushKind) {
                 file_ops::replace_even_if_full(&next, &bytes)?;
                 std::fs::File::open(&next)?.sync_all()?;
             }
-            file_ops::retry(|| pending::rename(&next, &pending::path_of(path, Some(id))))?;
+            pending::rename(&next, &pending::path_of(path, Some(id)))?;
             if shared.features.version().allows_pending_files() {
                 return Ok(());
             }

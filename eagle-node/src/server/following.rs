@@ -92,16 +92,8 @@ pub(super) fn take_over(shared: &SharedState, context: &JobContext) -> Result<()
     let result = match version
         .map(|version| propose(context, TopologyEntry::IfVersion { version, entry }))
     {
-        // An earlier attempt that had timed out may have been the change.
-        Some(Err(error))
-            if error.to_string() == TopologyError::Outdated.to_string()
-                && shared
-                    .cluster
-                    .view()
-                    .is_some_and(|it| it.topology.settings().source == *server) =>
-        {
-            source::resume(&mut paused);
-            return Err(refused(TakeoverError::GroupChanged));
+        Some(Err(error)) if error.to_string() == TopologyError::Outdated.to_string() => {
+            return Err(refused(source::cancel(shared, &mut paused, TakeoverError::GroupChanged)));
         }
         Some(result) => result.map_err(FollowingError::from),
         None => context.replica_controller.replicate_from("").map_err(Into::into),

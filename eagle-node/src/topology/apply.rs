@@ -79,8 +79,8 @@ impl Topology {
             TopologyEntry::SetUsers { base_version, users, is_configured } => {
                 self.set_users(*base_version, users, *is_configured)
             }
-            TopologyEntry::SetDirectives { values, configured } => {
-                self.set_directives(values, configured)
+            TopologyEntry::SetDirectives { values, defaults, configured } => {
+                self.set_directives(values, defaults, configured)
             }
             TopologyEntry::SetSource { source } => self.set_source(source),
             TopologyEntry::LoadScript { source, list_id } => self.load_script(source, *list_id),

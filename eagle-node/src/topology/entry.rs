@@ -146,6 +146,8 @@ pub enum TopologyEntry {
     SetDirectives {
         /// Their values, which may be the defaults.
         values: DirectiveValues,
+        /// The names of those that get their defaults.
+        defaults: Vec<String>,
         /// See [`super::NodeSettings::configured`].
         configured: DirectiveValues,
     },

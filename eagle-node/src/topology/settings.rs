@@ -37,6 +37,8 @@ pub struct NodeSettings {
 pub struct SharedSetting {
     /// Its value.
     pub value: String,
+    /// Nodes announce that as no value.
+    is_default: bool,
     /// The version of the topology before the change. A repetition of a value has another.
     pub version: u64,
     /// The values that it has replaced on any node.
@@ -86,6 +88,7 @@ impl Topology {
     pub(super) fn set_directives(
         &mut self,
         values: &DirectiveValues,
+        defaults: &[String],
         configured: &DirectiveValues,
     ) -> Result<(), TopologyError> {
         if values.values().any(|value| value.len() > VALUE_BYTES_MAX) {
@@ -106,7 +109,13 @@ impl Topology {
             };
             let nodes = self.nodes().map(|node| (node.id, possible_values(node))).collect();
             let (value, version) = (value.clone(), self.version);
-            let setting = SharedSetting { value, version, replaced, nodes };
+            let setting = SharedSetting {
+                value,
+                is_default: defaults.contains(name),
+                version,
+                replaced,
+                nodes,
+            };
             Arc::make_mut(&mut self.settings).directives.insert(name.clone(), setting);
         }
         Ok(())
@@ -133,7 +142,8 @@ impl Topology {
             }
             if let Some(value) = own.map(|own| own.configured.get(name).cloned())
                 && let Some(possible) = setting.nodes.remove(&id)
-                && (possible.contains(&value) || value.as_ref() == Some(&setting.value))
+                && (possible.contains(&value)
+                    || value.as_ref().map_or(setting.is_default, |it| *it == setting.value))
             {
                 setting.nodes.insert(id, [value].into());
             }
@@ -212,7 +222,8 @@ mod tests {
         // That holds for a value that another node has too. The setting ends with the last node.
         let mut topology = two_nodes([20, 20]);
         let values = [("maxmemory".to_owned(), "80".to_owned())].into();
-        let change = TopologyEntry::SetDirectives { values, configured: limit(20) };
+        let change =
+            TopologyEntry::SetDirectives { values, defaults: vec![], configured: limit(20) };
         apply(&mut topology, [change, announces(1, 80, 80), announces(2, 20, 80)]);
         assert_eq!(topology.settings().directives["maxmemory"].nodes.len(), 2, "it has rewritten");
         apply(&mut topology, [announces(1, 20, 20)]);

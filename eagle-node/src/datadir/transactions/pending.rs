@@ -62,15 +62,17 @@ fn parse_id(suffix: &str) -> Option<TransactionId> {
 
 /// Renames a file within its directory, durably.
 pub(in crate::datadir) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
+    file_ops::retry(|| fs::rename(from, to))?;
     file_ops::retry(|| file_ops::sync_dir(file_ops::directory_of(to)))
 }
 
 /// Replaces a file with the version of a transaction that has committed, if there is one.
 fn commit(file: &Path, id: TransactionId) -> io::Result<()> {
     let pending = path_of(file, Some(id));
-    file_ops::retry(|| if file_ops::exists(&pending)? { rename(&pending, file) } else { Ok(()) })?;
-    discard(file)
+    if file_ops::retry(|| file_ops::exists(&pending))? {
+        rename(&pending, file)?;
+    }
+    Ok(())
 }
 
 /// The same on a running server. The pools soon forget that the transaction has committed, so after
@@ -80,16 +82,15 @@ pub(in crate::datadir) fn commit_or_restart(
     file: &Path,
     id: TransactionId,
 ) -> io::Result<()> {
-    commit(file, id).inspect_err(|error| {
-        if file_ops::exists(&path_of(file, Some(id))).unwrap_or(true) {
-            tracing::error!(
-                "'{}' cannot be replaced: {error}. The server restarts",
-                file.display()
-            );
-            shared.restart.get_or_init(|| RestartReason::Storage);
-            thread::sleep(RESTART_WAIT);
-        }
-    })
+    if let Err(error) = commit(file, id) {
+        tracing::error!("'{}' cannot be replaced: {error}. The server restarts", file.display());
+        shared.restart.get_or_init(|| RestartReason::Storage);
+        thread::sleep(RESTART_WAIT);
+        // A server that is stopping does not restart.
+        crate::log::flush_at_exit();
+        std::process::exit(1);
+    }
+    discard(file)
 }
 
 /// Removes all pending versions of a file, which has a later one.
@@ -106,7 +107,7 @@ pub(in crate::datadir) fn recover(config: &Config, file: &Path) -> Result<(), St
         ids.retain(|id| transactions.has_committed(*id));
     }
     let last = ids.into_iter().max_by_key(|id| (id.epoch, id.number));
-    on_file(file, |file| last.map_or_else(|| discard(file), |id| commit(file, id)))
+    on_file(file, |file| last.map_or(Ok(()), |id| commit(file, id)).and_then(|()| discard(file)))
 }
 
 fn scan_pools(config: &Config) -> Result<UnresolvedTransactions, StartError> {

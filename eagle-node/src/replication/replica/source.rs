@@ -27,7 +27,9 @@ use crate::{
         tls_proxy,
     },
     config::Config,
-    shared::{SharedState, cluster::failover_group::GroupService},
+    shared::{
+        SharedState, cluster::failover_group::GroupService, replication::replicas::CopyState,
+    },
 };
 
 /// How long a takeover waits for the writes before its pause, and then for those that remain.
@@ -38,7 +40,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(15);
 /// The pause after a takeover. The operator stops the source meanwhile.
 const FINAL_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
-/// Why a takeover has not happened. The source accepts writes. The texts call it "it".
+/// Why a takeover has not happened. The texts call the source "it".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
     #[error("this server has not copied all data yet. See INFO replication")]
@@ -55,6 +57,8 @@ pub(crate) enum TakeoverError {
     GroupChanged,
     #[error("its data needs {0} bytes here, which exceeds 'maxmemory'")]
     TooLarge(u64),
+    #[error("{0}. It may still be paused. See whether INFO on the primary has eagle_source")]
+    StillPaused(Box<Self>),
     #[error(transparent)]
     Connection(#[from] ConnectionError),
 }
@@ -94,7 +98,7 @@ impl RoleSwitcher {
 }
 
 /// Pauses the writes of the server that this one replicates or follows, and waits until all of them
-/// are applied here. That server stays paused unless this fails, or the result is [`resume`]d.
+/// are applied here. That server stays paused unless this fails, or [`cancel`] follows.
 pub(crate) fn pause_and_catch_up(
     shared: &SharedState,
     server: &str,
@@ -102,11 +106,13 @@ pub(crate) fn pause_and_catch_up(
     if !shared.primary_link.is_up() {
         return Err(TakeoverError::NotStreaming);
     }
-    let is_behind = |it: &crate::shared::cluster::failover_group::GroupMember| {
-        !it.is_in_sync && !it.addresses.is_async
-    };
-    if shared.failover_group().is_some_and(|group| group.replicas().any(is_behind)) {
-        return Err(TakeoverError::ReplicasBehind);
+    if let Some(group) = shared.failover_group() {
+        // A node that is down must not prevent the repetition of a takeover that it has begun.
+        if group.replicas().any(|it| !it.addresses.is_async && !it.is_in_sync && it.is_up)
+            || shared.replicas.copy_state() == CopyState::Refusing
+        {
+            return Err(TakeoverError::ReplicasBehind);
+        }
     }
     let mut source = connect(shared, server)?;
     // This keeps the pause short.
@@ -118,10 +124,10 @@ pub(crate) fn pause_and_catch_up(
         // This thread may have been suspended.
         if paused_at.elapsed() < FIRST_PAUSE { Ok(()) } else { Err(TakeoverError::Lagging) }
     });
-    if result.is_err() {
-        resume(&mut source);
+    match result {
+        Ok(()) => Ok(source),
+        Err(error) => Err(cancel(shared, &mut source, error)),
     }
-    result.map(|()| source)
 }
 
 /// Opens a connection for commands, with the login of a replica.
@@ -137,11 +143,22 @@ pub(crate) fn connect(
     Ok(source)
 }
 
-/// Ends the pause of a takeover that has not happened.
-pub(crate) fn resume(source: &mut ServerConnection) {
-    if let Err(error) = source.call_for_line(&[b"CLIENT", b"UNPAUSE"]) {
-        tracing::warn!("The other server may still be paused, so send it CLIENT UNPAUSE: {error}");
+/// Ends the pause of a takeover that has not happened, unless another attempt may rely on it: that
+/// of a new primary, or an earlier one that was decided late. Returns the error for the client.
+pub(crate) fn cancel(
+    shared: &SharedState,
+    source: &mut ServerConnection,
+    error: TakeoverError,
+) -> TakeoverError {
+    let is_sole_follower = shared.cluster.view().is_none_or(|view| {
+        !view.topology.settings().source.is_empty()
+            && view.topology.failover_group().is_some_and(|group| group.primary == view.me)
+            && shared.cluster.group_service() == GroupService::Primary
+    });
+    if is_sole_follower && source.call_for_line(&[b"CLIENT", b"UNPAUSE"]).is_ok() {
+        return error;
     }
+    TakeoverError::StillPaused(error.into())
 }
 
 fn pause(source: &mut ServerConnection, duration: Duration) -> Result<(), ConnectionError> {
