@@ -398,7 +398,7 @@ impl ControlPlane {
         }
         let slots = (0..SLOT_COUNT as u16).filter_map(SlotId::new).collect();
         let to = Some(self.identity.id);
-        self.propose_step(TopologyEntry::SlotAssign { slots, from: None, to, keeps_keys: false });
+        self.propose_step(TopologyEntry::SlotAssign { slots, from: None, to });
     }
 
     /// Makes a node that has joined a replica. Returns its conflict with the group, if any.

@@ -620,12 +620,7 @@ impl ControlPlane {
                 let slots = self.topology().slots_of(me);
                 let entry = match slots.is_empty() {
                     true => TopologyEntry::NodeForget { node: me },
-                    false => TopologyEntry::SlotAssign {
-                        slots,
-                        from: Some(me),
-                        to: None,
-                        keeps_keys: false,
-                    },
+                    false => TopologyEntry::SlotAssign { slots, from: Some(me), to: None },
                 };
                 let proposal = self.new_proposal(entry);
                 self.submit_proposal(ProposalWaiter::Nobody, proposal);

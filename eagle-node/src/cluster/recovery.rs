@@ -167,12 +167,8 @@ mod tests {
         let mut persisted = PersistedLog::bootstrapped(identity.id.raft_id(), &topology);
         let conf = persisted.snapshot.mut_metadata().mut_conf_state();
         conf.voters.extend([7, 8].map(|number| NodeId::new([number; 20]).raft_id()));
-        let entry = TopologyEntry::SlotAssign {
-            slots: slots(0),
-            from: None,
-            to: Some(identity.id),
-            keeps_keys: false,
-        };
+        let entry =
+            TopologyEntry::SlotAssign { slots: slots(0), from: None, to: Some(identity.id) };
         let data =
             serde_json::to_vec(&TopologyProposal { request_id: 1, entry }).expect("plain data");
         let entry = raft::eraftpb::Entry {

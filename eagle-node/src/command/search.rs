@@ -415,12 +415,7 @@ mod tests {
         let [node, primary] = [1, 2].map(|number| NodeId::new([number; 20]));
         let slots = fixture.cores[0].shared().cluster.view().unwrap().topology.slots_of(node);
         for entry in [
-            TopologyEntry::SlotAssign {
-                slots,
-                from: Some(node),
-                to: Some(primary),
-                keeps_keys: false,
-            },
+            TopologyEntry::SlotAssign { slots, from: Some(node), to: Some(primary) },
             TopologyEntry::Replicate { node, primary },
         ] {
             fixture.apply_entry(entry).unwrap();

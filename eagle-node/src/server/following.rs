@@ -11,7 +11,7 @@ use crate::{
         source::{self, TakeoverError},
     },
     shared::SharedState,
-    topology::{TopologyEntry, TopologyError},
+    topology::TopologyEntry,
 };
 
 /// The text is the error reply for the client.
@@ -29,8 +29,8 @@ pub(super) enum FollowingError {
     #[error("ERR No takeover from {0}: {1}")]
     Takeover(String, TakeoverError),
     #[error(
-        "{0}. The other server stays paused. Repeat the command until it succeeds, or until INFO \
-         shows no eagle_source"
+        "{0}. The other server stays paused. Repeat the command on the primary, unless its INFO \
+         has no eagle_source any more"
     )]
     Unfinished(Box<Self>),
     #[error(transparent)]
@@ -87,14 +87,11 @@ pub(super) fn take_over(shared: &SharedState, context: &JobContext) -> Result<()
     if !config.tiering && (1..used_bytes).contains(&config.maxmemory) {
         return Err(refused(TakeoverError::TooLarge(used_bytes)));
     }
-    let mut paused = source::pause_and_catch_up(shared, server).map_err(refused)?;
+    source::pause_and_catch_up(shared, server).map_err(refused)?;
     let entry = Box::new(TopologyEntry::SetSource { source: String::new() });
     let result = match version
         .map(|version| propose(context, TopologyEntry::IfVersion { version, entry }))
     {
-        Some(Err(error)) if error.to_string() == TopologyError::Outdated.to_string() => {
-            return Err(refused(source::cancel(shared, &mut paused, TakeoverError::GroupChanged)));
-        }
         Some(result) => result.map_err(FollowingError::from),
         None => context.replica_controller.replicate_from("").map_err(Into::into),
     };

@@ -257,9 +257,7 @@ fn change_cluster(
 fn is_already_applied(shared: &SharedState, cluster_change: &ClusterChange) -> bool {
     let Some(view) = shared.cluster.view() else { return false };
     match cluster_change {
-        ClusterChange::Propose(TopologyEntry::SlotAssign {
-            slots, from: Some(from), to, ..
-        }) => {
+        ClusterChange::Propose(TopologyEntry::SlotAssign { slots, from: Some(from), to }) => {
             let has_expected_owner = |owner| to.map_or(owner != *from, |to| owner == to);
             slots.iter().all(|slot| view.topology.owner(slot).is_some_and(has_expected_owner))
         }

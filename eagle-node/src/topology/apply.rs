@@ -7,6 +7,8 @@
 //! *leftover* keys on a node that does not own them. The *definitions* are the commands that create
 //! the search indexes of all nodes.
 
+use eagle_shard::slot::SlotId;
+
 use super::{
     GroupId, KeyMigration, NodeId, RECENT_RESULTS_MAX, ReplicaGroup, SlotNumber, SlotSet, Topology,
     TopologyEntry, TopologyError, TopologyNode, TopologyProposal, slots::UNASSIGNED,
@@ -46,9 +48,7 @@ impl Topology {
             }
             TopologyEntry::NodeAddress { node } => self.update_node(node),
             TopologyEntry::NodeForget { node } => self.forget_node(*node),
-            TopologyEntry::SlotAssign { slots, from, to, keeps_keys } => {
-                self.assign_slots(slots, *from, *to, *keeps_keys)
-            }
+            TopologyEntry::SlotAssign { slots, from, to } => self.assign_slots(slots, *from, *to),
             TopologyEntry::SlotMigrating { slot, from, to } => {
                 self.set_migrating(*slot, *from, *to)
             }
@@ -302,7 +302,6 @@ impl Topology {
         slots: &SlotSet,
         from: Option<NodeId>,
         to: Option<NodeId>,
-        keeps_keys: bool,
     ) -> Result<(), TopologyError> {
         let number = match to {
             None => None,
@@ -320,7 +319,15 @@ impl Topology {
             });
         }
         self.check_not_migrating(slots.iter(), to)?;
-        self.record_new_owner(slots, from.filter(|_| !keeps_keys), to);
+        // `redis-cli --cluster fix` takes a half-moved slot without importing it, and then moves
+        // the keys that its former owner still has.
+        let keeps_keys = |slot: &SlotId| {
+            let marks = self.key_migrations.get(&slot.get());
+            marks.is_some_and(|it| {
+                it.migrating_to.is_some() && (to.is_none() || it.importing.is_none())
+            })
+        };
+        self.record_new_owner(&slots.iter().filter(|slot| !keeps_keys(slot)).collect(), from, to);
         self.slots.assign(slots, number);
         for slot in slots.iter() {
             self.key_migrations.remove(&slot.get());

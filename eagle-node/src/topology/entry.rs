@@ -61,9 +61,6 @@ pub enum TopologyEntry {
         from: Option<NodeId>,
         /// Their new owner, or `None` to unassign them.
         to: Option<NodeId>,
-        /// The current owner keeps its keys, because `redis-cli --cluster fix` moves them next.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        keeps_keys: bool,
     },
     /// A slot's owner redirects clients to another node for keys that it no longer has.
     SlotMigrating {

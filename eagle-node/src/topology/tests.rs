@@ -85,8 +85,7 @@ fn a_slot_has_at_most_one_owner() {
     assert_eq!(joined, [Ok(()), Err(TopologyError::SlotBusy(50)), Ok(())]);
     assert_eq!(topology.slots_of(id(1)).to_string(), "0-99");
     assert_eq!(topology.slots_of(id(2)).to_string(), "100-199");
-    let moves =
-        |from, to| TopologyEntry::SlotAssign { slots: slots([7, 8]), from, to, keeps_keys: false };
+    let moves = |from, to| TopologyEntry::SlotAssign { slots: slots([7, 8]), from, to };
     let results = apply(
         &mut topology,
         [
@@ -116,12 +115,7 @@ fn a_retry_is_applied_once() {
     // A retry gets the result of the first attempt.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
-    let entry = TopologyEntry::SlotAssign {
-        slots: slots([3]),
-        from: Some(id(1)),
-        to: Some(id(2)),
-        keeps_keys: false,
-    };
+    let entry = TopologyEntry::SlotAssign { slots: slots([3]), from: Some(id(1)), to: Some(id(2)) };
     let proposal = TopologyProposal { request_id: 7, entry };
     assert_eq!(topology.apply(&proposal), Ok(()));
     let after = topology.clone();
@@ -153,12 +147,7 @@ fn a_migrating_slot_ends_up_with_its_new_owner() {
     let epoch = topology.epoch();
     apply(
         &mut topology,
-        [TopologyEntry::SlotAssign {
-            slots: slots([5]),
-            from: Some(id(1)),
-            to: Some(id(2)),
-            keeps_keys: false,
-        }],
+        [TopologyEntry::SlotAssign { slots: slots([5]), from: Some(id(1)), to: Some(id(2)) }],
     );
     assert_eq!((topology.key_migration(slot.0), topology.owner(slot.0)), (None, Some(id(2))));
     assert!(topology.group_of(id(2)).is_some_and(|group| group.epoch > epoch));
@@ -173,12 +162,7 @@ fn a_node_leaves_without_a_trace() {
     assert_eq!(apply(&mut topology, [forget(2)]), [Err(TopologyError::OwnsSlots(id(2)))]);
     apply(
         &mut topology,
-        [TopologyEntry::SlotAssign {
-            slots: slots([11]),
-            from: Some(id(2)),
-            to: None,
-            keeps_keys: false,
-        }],
+        [TopologyEntry::SlotAssign { slots: slots([11]), from: Some(id(2)), to: None }],
     );
     assert_eq!(
         apply(&mut topology, [forget(2), forget(2)]),
@@ -186,12 +170,7 @@ fn a_node_leaves_without_a_trace() {
     );
     apply(
         &mut topology,
-        [TopologyEntry::SlotAssign {
-            slots: slots(0..10),
-            from: Some(id(1)),
-            to: None,
-            keeps_keys: false,
-        }],
+        [TopologyEntry::SlotAssign { slots: slots(0..10), from: Some(id(1)), to: None }],
     );
     assert_eq!(apply(&mut topology, [forget(1)]), [Err(TopologyError::LastNode)]);
     assert_eq!(topology.nodes().count(), 1);

@@ -40,12 +40,8 @@ fn move_a_slot(sim: &mut SimCluster, nodes: usize) -> Result<(), String> {
     let ids: Vec<NodeId> = topology.nodes().map(|node| node.id).collect();
     let (from, to) = (topology.owner(slot), ids[sim.now as usize % ids.len()]);
     if from.is_some() {
-        let entry = TopologyEntry::SlotAssign {
-            slots: [slot].into_iter().collect(),
-            from,
-            to: Some(to),
-            keeps_keys: false,
-        };
+        let entry =
+            TopologyEntry::SlotAssign { slots: [slot].into_iter().collect(), from, to: Some(to) };
         sim.propose(node, 1000 + sim.now, ClusterChange::Propose(entry))?;
     }
     Ok(())
@@ -70,12 +66,8 @@ fn run(seed: u64, bug: RaftBug) -> Result<u64, String> {
     let mut sim = SimCluster::new(seed, nodes, bug);
     sim.step()?;
     for node in 0..nodes {
-        let entry = TopologyEntry::SlotAssign {
-            slots: slots(node),
-            from: None,
-            to: node_id(&sim, node),
-            keeps_keys: false,
-        };
+        let entry =
+            TopologyEntry::SlotAssign { slots: slots(node), from: None, to: node_id(&sim, node) };
         sim.propose(node, 0, ClusterChange::Propose(entry))?;
     }
     if sim.results.len() < nodes {

@@ -511,7 +511,7 @@ mod tests {
         let slots = (0..).map_while(eagle_shard::slot::SlotId::new).collect();
         let users = vec![("default".to_owned(), Some("user default on >pw".to_owned()))];
         vec![
-            TopologyEntry::SlotAssign { slots, from: None, to: Some(id(1)), keeps_keys: false },
+            TopologyEntry::SlotAssign { slots, from: None, to: Some(id(1)) },
             TopologyEntry::SetUsers { base_version: 0, users, is_configured: false },
         ]
     }

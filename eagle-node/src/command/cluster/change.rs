@@ -119,12 +119,7 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
     }
     let assign = |(from, slots): (_, Vec<SlotId>)| {
         let slots = slots.into_iter().collect();
-        ClusterChange::Propose(TopologyEntry::SlotAssign {
-            slots,
-            from,
-            to: Some(view.me),
-            keeps_keys: from.is_some(),
-        })
+        ClusterChange::Propose(TopologyEntry::SlotAssign { slots, from, to: Some(view.me) })
     };
     Ok(StartOutcome::BackgroundJob(JobTask::Cluster(owners.into_iter().map(assign).collect())))
 }
@@ -145,12 +140,7 @@ fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
     if own.is_empty() {
         return Ok(StartOutcome::FanOut);
     }
-    Ok(propose(TopologyEntry::SlotAssign {
-        slots: own,
-        from: Some(view.me),
-        to: None,
-        keeps_keys: false,
-    }))
+    Ok(propose(TopologyEntry::SlotAssign { slots: own, from: Some(view.me), to: None }))
 }
 
 /// In Redis, DELSLOTS makes only the local node forget the slot's owner, until it learns it again,
@@ -171,8 +161,7 @@ fn not_owner_error(slot: SlotId) -> String {
 fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = require_slots(core)?;
     let slots = view.topology.slots_of(view.me);
-    let entry =
-        TopologyEntry::SlotAssign { slots, from: Some(view.me), to: None, keeps_keys: false };
+    let entry = TopologyEntry::SlotAssign { slots, from: Some(view.me), to: None };
     let cluster_change = Box::new(ClusterChange::Propose(entry));
     let error_line = "ERR DB must be empty to perform CLUSTER FLUSHSLOTS.".to_owned();
     Ok(StartOutcome::BackgroundJob(JobTask::ClusterIfEmpty {
@@ -363,7 +352,6 @@ fn assign_slot(
         slots: [slot].into_iter().collect(),
         from: owner,
         to: Some(to),
-        keeps_keys: false,
     };
     if owner != Some(me) {
         return propose(entry);

@@ -26,10 +26,6 @@ fn slot_of(key: &str) -> SlotNumber {
 const CROSS_SLOT: &str = "-CROSSSLOT Keys in request don't hash to the same slot";
 const MOVED: &str = "-MOVED 12182 10.0.0.2:7000";
 
-fn give_away(slots: SlotSet) -> TopologyEntry {
-    TopologyEntry::SlotAssign { slots, from: Some(ME), to: Some(OTHER), keeps_keys: false }
-}
-
 #[test]
 fn a_command_is_served_where_its_slot_is() {
     // Recorded from a cluster of redis-server 7.0.15, on one, two and three shards.
@@ -122,7 +118,9 @@ fn a_replica_serves_reads_after_readonly() {
         let replicate = format!("CLUSTER REPLICATE {OTHER}");
         assert_replies(&mut fixture, client, &[(&replicate, full), ("SET b 1", "+OK")]);
         let slots = (0..8192).filter_map(SlotId::new).collect();
-        fixture.apply_entry(give_away(slots)).expect("this node owns the slots");
+        fixture
+            .apply_entry(TopologyEntry::SlotAssign { slots, from: Some(ME), to: Some(OTHER) })
+            .expect("this node owns the slots");
         fixture.tick();
         assert_replies(
             &mut fixture,
@@ -279,7 +277,9 @@ fn a_frozen_slot_redirects_only_after_its_release() {
         fixture.freeze_slot(Some(slot));
         assert_eq!(fixture.call(early, "SET b 1"), "");
         let slots = [slot].into_iter().collect();
-        fixture.apply_entry(give_away(slots)).expect("this node owns the slot");
+        fixture
+            .apply_entry(TopologyEntry::SlotAssign { slots, from: Some(ME), to: Some(OTHER) })
+            .expect("this node owns the slot");
         fixture.tick();
         let others = [("GET foo", MOVED), ("GET f", "$-1"), ("MULTI", "+OK")];
         assert_replies(&mut fixture, queueing, &others);

@@ -35,8 +35,8 @@ use crate::{
 /// How long a takeover waits for the writes before its pause, and then for those that remain.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The first pause of the source, which ends by itself if this node fails. It outlasts the wait.
-const FIRST_PAUSE: Duration = Duration::from_secs(15);
+/// The first pause of the source, which ends by itself after a failure. It outlasts the wait.
+const FIRST_PAUSE: Duration = Duration::from_secs(7);
 /// The pause after a takeover. The operator stops the source meanwhile.
 const FINAL_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
@@ -53,12 +53,10 @@ pub(crate) enum TakeoverError {
     Lagging,
     #[error("another takeover is running")]
     InProgress,
-    #[error("the group has changed meanwhile")]
-    GroupChanged,
+    #[error("the attempt was interrupted, and it may stay paused. Repeat the command")]
+    Interrupted,
     #[error("its data needs {0} bytes here, which exceeds 'maxmemory'")]
     TooLarge(u64),
-    #[error("{0}. It may still be paused. See whether INFO on the primary has eagle_source")]
-    StillPaused(Box<Self>),
     #[error(transparent)]
     Connection(#[from] ConnectionError),
 }
@@ -98,11 +96,9 @@ impl RoleSwitcher {
 }
 
 /// Pauses the writes of the server that this one replicates or follows, and waits until all of them
-/// are applied here. That server stays paused unless this fails, or [`cancel`] follows.
-pub(crate) fn pause_and_catch_up(
-    shared: &SharedState,
-    server: &str,
-) -> Result<ServerConnection, TakeoverError> {
+/// are applied here. No pause is ever ended: that request might arrive late, after
+/// another takeover.
+pub(crate) fn pause_and_catch_up(shared: &SharedState, server: &str) -> Result<(), TakeoverError> {
     if !shared.primary_link.is_up() {
         return Err(TakeoverError::NotStreaming);
     }
@@ -119,15 +115,10 @@ pub(crate) fn pause_and_catch_up(
     catch_up(shared, &mut source)?;
     let paused_at = Instant::now();
     pause(&mut source, FIRST_PAUSE)?;
-    let result = catch_up(shared, &mut source).and_then(|()| {
-        pause(&mut source, FINAL_PAUSE)?;
-        // This thread may have been suspended.
-        if paused_at.elapsed() < FIRST_PAUSE { Ok(()) } else { Err(TakeoverError::Lagging) }
-    });
-    match result {
-        Ok(()) => Ok(source),
-        Err(error) => Err(cancel(shared, &mut source, error)),
-    }
+    catch_up(shared, &mut source)?;
+    let is_paused = pause(&mut source, FINAL_PAUSE).is_ok();
+    // This thread may have been suspended.
+    (is_paused && paused_at.elapsed() < FIRST_PAUSE).then_some(()).ok_or(TakeoverError::Interrupted)
 }
 
 /// Opens a connection for commands, with the login of a replica.
@@ -141,24 +132,6 @@ pub(crate) fn connect(
     source.timeout = CATCH_UP_TIMEOUT;
     source.authenticate(&config, None)?;
     Ok(source)
-}
-
-/// Ends the pause of a takeover that has not happened, unless another attempt may rely on it: that
-/// of a new primary, or an earlier one that was decided late. Returns the error for the client.
-pub(crate) fn cancel(
-    shared: &SharedState,
-    source: &mut ServerConnection,
-    error: TakeoverError,
-) -> TakeoverError {
-    let is_sole_follower = shared.cluster.view().is_none_or(|view| {
-        !view.topology.settings().source.is_empty()
-            && view.topology.failover_group().is_some_and(|group| group.primary == view.me)
-            && shared.cluster.group_service() == GroupService::Primary
-    });
-    if is_sole_follower && source.call_for_line(&[b"CLIENT", b"UNPAUSE"]).is_ok() {
-        return error;
-    }
-    TakeoverError::StillPaused(error.into())
 }
 
 fn pause(source: &mut ServerConnection, duration: Duration) -> Result<(), ConnectionError> {

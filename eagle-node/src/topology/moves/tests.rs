@@ -84,7 +84,6 @@ fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
         slots: slots([SLOT]),
         from: Some(id(from)),
         to: Some(id(into)),
-        keeps_keys: false,
     };
     let manual = [
         TopologyEntry::SlotMigrating { slot, from: id(1), to: id(2) },

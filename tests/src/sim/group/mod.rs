@@ -206,12 +206,7 @@ impl SimGroup {
         self.world.propose(
             0,
             1,
-            change(TopologyEntry::SlotAssign {
-                slots,
-                from: None,
-                to: Some(primary),
-                keeps_keys: false,
-            }),
+            change(TopologyEntry::SlotAssign { slots, from: None, to: Some(primary) }),
         )?;
         for node in 1..self.nodes {
             self.world.meet(node, 1, 0)?;

@@ -142,7 +142,7 @@ impl SimMigration {
             let entry = if node == *side {
                 let slots = (0..SLOT_COUNT as u16).filter_map(SlotId::new);
                 let slots = slots.filter(|slot| 2 * slot.index() / SLOT_COUNT == node).collect();
-                TopologyEntry::SlotAssign { slots, from: None, to: Some(id), keeps_keys: false }
+                TopologyEntry::SlotAssign { slots, from: None, to: Some(id) }
             } else {
                 TopologyEntry::Replicate { node: id, primary }
             };

@@ -30,10 +30,7 @@ fn three_nodes_and_a_spare(seed: u64) -> RestoreSim {
         test.run(40);
     }
     let (slots, primary) = (SlotId::new(0).into_iter().collect(), test.sim.id(0));
-    test.propose(
-        0,
-        TopologyEntry::SlotAssign { slots, from: None, to: Some(primary), keeps_keys: false },
-    );
+    test.propose(0, TopologyEntry::SlotAssign { slots, from: None, to: Some(primary) });
     test.propose(0, TopologyEntry::Replicate { node: test.sim.id(1), primary });
     test
 }
