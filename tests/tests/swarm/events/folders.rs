@@ -330,6 +330,8 @@ fn run_standalone(it: &mut WorldServers<'_>) -> RuleResult {
 pub(crate) fn restore_at_start(it: &mut WorldServers<'_>) -> RuleResult {
     it.all().try_for_each(|index| it.kill(index))?;
     it.all().for_each(|index| it.node(index).wipe());
+    // A backup has no settings.
+    it.hosts.iter_mut().for_each(|host| host.group_settings.clear());
     it.added_config.push("restore-if-empty yes".into());
     it.all().for_each(|index| it.start(index));
     it.heal()
