@@ -80,14 +80,13 @@ pub(super) fn take_over(shared: &SharedState, context: &JobContext) -> Result<()
     let server = if version.is_some() { &config.replica.source } else { &config.replica.primary };
     let address = server.replace(' ', ":");
     let refused = |error| FollowingError::Takeover(address.clone(), error);
-    if lock.is_err() {
-        return Err(refused(TakeoverError::InProgress));
-    }
+    let mut proposed = lock.map_err(|_| refused(TakeoverError::InProgress))?;
     let used_bytes = ask_self(context, "memory")?.number("used_memory").unwrap_or(0);
     if !config.tiering && (1..used_bytes).contains(&config.maxmemory) {
         return Err(refused(TakeoverError::TooLarge(used_bytes)));
     }
     source::pause_and_catch_up(shared, server).map_err(refused)?;
+    *proposed = version;
     let entry = Box::new(TopologyEntry::SetSource { source: String::new() });
     let result = match version
         .map(|version| propose(context, TopologyEntry::IfVersion { version, entry }))

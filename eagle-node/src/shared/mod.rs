@@ -127,8 +127,9 @@ pub struct SharedState {
     pub loading: LoadingProgress,
     /// The progress of a group's primary with the snapshot of its source.
     pub(crate) source_loading: LoadingProgress,
-    /// Locked during `REPLICAOF TAKE OVER`.
-    pub(crate) takeover: std::sync::Mutex<()>,
+    /// Locked during `REPLICAOF TAKE OVER`. It has the version of the topology on which the last
+    /// takeover was proposed. That may still commit while the version is the same.
+    pub(crate) takeover: std::sync::Mutex<Option<u64>>,
     /// How far their pools are written and synced.
     pub pool_positions: pool_positions::PoolPositions,
     /// Determines which transactions no crash can roll back.

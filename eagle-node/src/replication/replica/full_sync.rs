@@ -84,7 +84,12 @@ fn copy_source(
     let spool = StreamSpool::start(connection, &shared, (0, offset))?;
     check_snapshot(&link.context, &file, kind)?;
     // A takeover may rely on the present data. No further one begins while the link is down.
-    drop(shared.takeover.lock());
+    let proposed = shared.takeover.lock().ok().and_then(|version| *version);
+    if shared.cluster.view().is_some_and(|view| proposed == Some(view.topology.version())) {
+        let reason =
+            "a takeover is undecided. If that lasts, send REPLICAOF NO ONE, and begin again";
+        return Err(std::io::Error::other(reason).into());
+    }
     link.discard_stream(&config)?;
     let mut loader = ShardedLoader::open(&link.context.listeners, config.import.skips_unknown)?;
     loader.delete_all_data()?;
