@@ -126,10 +126,10 @@ impl Core {
     fn close_waiting_writers(&mut self) {
         let watermarks = self.engine.gate.watermarks();
         let waits = |session: &&Session| {
+            let has_writes = session.replies.awaits_durability(watermarks)
+                || session.replies.pending_write_count() > 0;
             !session.is_replica()
-                && !session.is_command_blocked
-                && (session.replies.awaits_durability(watermarks)
-                    || session.replies.pending_write_count() > 0)
+                && (session.holds_transaction_locks() || has_writes && !session.is_command_blocked)
         };
         for conn in Vec::from_iter(self.sessions().filter(waits).map(|session| session.conn)) {
             self.kill_client(conn, false);

@@ -41,6 +41,10 @@ use crate::{
 /// How long writes wait for a replica before they are refused. One that has just lost its link, or
 /// has just joined an empty group, is back by then.
 const REPLICA_WAIT_MS: u64 = 2_000;
+/// How long the cores then have to close the clients of those writes, before nothing waits any
+/// more. Otherwise a transaction could keep its locks, and so prevent the snapshot that a replica
+/// needs.
+const CLOSE_WAIT_MS: u64 = 1_000;
 
 /// The replication thread's view of this node's group.
 #[derive(Debug)]
@@ -305,7 +309,8 @@ impl ReplicationSource {
         }
     }
 
-    /// Publishes how a failover group's primary treats writes. Returns whether they need a replica.
+    /// Publishes how a failover group's primary treats writes. Returns whether they wait for a
+    /// replica.
     fn update_copy_state(&mut self, config: &Config, now_ms: u64) -> bool {
         let GroupState { in_sync, alone_since_ms, .. } = &mut self.group_state;
         let group = &config.cluster;
@@ -336,6 +341,7 @@ impl ReplicationSource {
             (self.wake_cores)(None);
         }
         replicas > 1
+            && alone_since_ms.is_none_or(|ms| now_ms < ms + REPLICA_WAIT_MS + CLOSE_WAIT_MS)
     }
 
     /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.

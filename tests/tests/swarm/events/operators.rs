@@ -230,7 +230,9 @@ const KEY_INSPECTIONS: [&str; 3] = ["DEBUG OBJECT", "DEBUG DIGEST-VALUE", "MEMOR
 /// Sends commands that concern no cell. They must get a reply, and disturb nobody.
 fn inspect(it: &mut WorldServers<'_>) -> RuleResult {
     let victim = it.victim();
-    it.hosts[victim].settings.insert("latency-monitor-threshold".into(), None);
+    for host in &mut it.hosts {
+        host.settings.insert("latency-monitor-threshold".into(), None);
+    }
     let fixed = INSPECTIONS.replace("$sha", "930269f31393d0be681588b6ab08dccee7d6bb67");
     let id = if it.recipe.is_cluster() { it.id(victim) } else { "none".into() };
     let fixed = fixed.replace("$id", &id);
