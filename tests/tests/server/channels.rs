@@ -214,3 +214,17 @@ fn a_transaction_gets_no_message_from_before_its_subscription() {
 fn is_closed(error: &std::io::Error) -> bool {
     !matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut)
 }
+
+#[test]
+fn a_trim_that_keeps_all_is_silent_and_a_hash_that_expires_at_once_is_new() {
+    // These are the events of Redis 8.8.
+    let node = node_with_events("KAn");
+    let [mut writer, mut listener, ..] = connect_four(&node);
+    writer.run_pipeline(["XGROUP CREATE s readers 0 MKSTREAM"]);
+    listener.call(&["PSUBSCRIBE", "*"]);
+    writer.run_pipeline(["XADD s ACKED MAXLEN 0 * f v", "HSETEX h EXAT 1 FIELDS 1 f v"]);
+    for expected in ["xadd", "new", "hset", "hdel", "del"] {
+        let Ok(RespValue::Array(parts)) = listener.reply() else { panic!("a message") };
+        assert_eq!(text(&parts[3]), expected);
+    }
+}

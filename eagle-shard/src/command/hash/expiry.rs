@@ -489,6 +489,9 @@ fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             if let Some(found) = found {
                 let fields = changed.iter().map(|(field, ..)| *field);
                 shard.remove_entries(&value::HASH, call.db, key, found, fields)?;
+            } else {
+                // Redis creates the key, and deletes it again.
+                shard.notify(call.db, key, KeyEvent::NEW);
             }
             shard.notify_fields(call.db, key, KeyEvent::HSET, names.clone());
             shard.notify_fields_removed(call.db, key, KeyEvent::HDEL, names);

@@ -275,7 +275,7 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     (meta.last_id, meta.entries_added) = (id, meta.entries_added + 1);
     meta.producers.added += u64::from(sent.is_some());
-    let trimmed =
+    let mut trimmed =
         options.trim.map_or(0, |trim| trim.entries_to_trim(&stream, Some((id, fields)), &limits));
     let is_plain = sent.is_none()
         && (trimmed == 0 || options.policy == RefPolicy::KeepRef && trimmed <= stream.len());
@@ -289,6 +289,9 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     } else {
         stream.set_metadata(meta);
         let removed = add_and_trim(&mut stream, &options, (id, fields), trimmed);
+        if options.policy == RefPolicy::Acked && stream.group_count() > 0 {
+            trimmed = removed.len();
+        }
         sent.into_iter().for_each(|sent| stream.track_idempotent(sent, id, call.now.0));
         let changes = stream.into_changes();
         shard.change_stream(call.db, key, old, &changes)?;
