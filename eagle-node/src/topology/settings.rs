@@ -47,7 +47,7 @@ pub struct SharedSetting {
     pub nodes: BTreeMap<NodeId, ConfiguredValues>,
 }
 
-/// See the [module](self).
+/// What holds for all nodes of a failover group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSettings {
     /// By the name of the directive.

@@ -1,5 +1,5 @@
 //! Published messages on their way from the cores to the publisher thread, which restores their
-//! [order](crate::shared::subscribers::numbers) for the other nodes.
+//! order for the other nodes.
 
 use std::{collections::BTreeMap, ops::Range};
 
