@@ -36,9 +36,9 @@ impl PrimaryTerm {
 pub(super) fn is_sole_primary(shared: &SharedState, clock: NodeClock, since_us: u64) -> bool {
     let Some(view) = shared.cluster.view() else { return true };
     let (raft, config) = (&view.raft, shared.config().1);
-    let lease_ms = raft.lease_duration_ms.unwrap_or(config.failover_timeout_ms() / 2);
     let has_lease = raft.lease_requested_us >= since_us
-        && clock.mono_us().saturating_sub(raft.lease_requested_us) / 1000 < lease_ms;
+        && clock.mono_us().saturating_sub(raft.lease_requested_us)
+            < raft.lease_us(config.failover_timeout_ms());
     view.topology.group_of(view.me).is_some_and(|group| {
         group.replicas.is_empty()
             || has_lease && group.primary_epoch == shared.cluster.confirmed_epoch()

@@ -12,6 +12,8 @@ use crate::core::{
         CoreCall, MergeCall, NodeCall, NodeHandler, StartOutcome, reply_help as write_help,
         reply_subcommand_arity_error,
     },
+    connection::Session,
+    notify::subscription_changes::ChangePlace,
     rpc::report::{CoreReport, ReportPayload, SubscriptionKind},
     users,
 };
@@ -135,64 +137,60 @@ fn spublish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
 }
 
 /// Confirms a subscribe or unsubscribe with the client's subscription count. Shard channels are
-/// counted separately. Like messages, this is sent even if replies are off (`CLIENT REPLY`).
-fn confirm_subscription(
-    call: &mut NodeCall<'_>,
-    subscription_kind: SubscriptionKind,
-    name: Option<&[u8]>,
+/// counted separately.
+fn write_confirmation(
+    reply: &mut Reply<'_>,
+    command: &str,
+    session: &Session,
+    (kind, name): (SubscriptionKind, Option<&[u8]>),
 ) {
-    let count = match subscription_kind {
-        SubscriptionKind::Shard => call.session.subscription_count(subscription_kind),
+    let count = match kind {
+        SubscriptionKind::Shard => session.subscription_count(kind),
         _ => {
-            call.session.subscription_count(SubscriptionKind::Channel)
-                + call.session.subscription_count(SubscriptionKind::Pattern)
+            session.subscription_count(SubscriptionKind::Channel)
+                + session.subscription_count(SubscriptionKind::Pattern)
         }
     };
-    let kind = call.spec.name.as_bytes();
-    let write = |reply: &mut Reply<'_>| {
-        reply.push(3);
-        reply.bulk(kind);
-        match name {
-            Some(name) => reply.bulk(name),
-            None => reply.null(),
-        }
-        reply.integer(count as i64);
+    reply.push(3);
+    reply.bulk(command.as_bytes());
+    match name {
+        Some(name) => reply.bulk(name),
+        None => reply.null(),
+    }
+    reply.integer(count as i64);
+}
+
+/// Adds or removes the subscriptions that a command names. Without a name, it removes all of their
+/// kind. Like messages, the confirmations are sent even if replies are off (`CLIENT REPLY`).
+fn change_all(core: &mut Core, call: &mut NodeCall<'_>, kind: SubscriptionKind, is_added: bool) {
+    let (session, args) = (&mut *call.session, call.args);
+    let own = session.subscriptions.iter().filter(|_| args.len() == 1);
+    let own = Vec::from_iter(own.flat_map(|own| own.names(kind).cloned()));
+    let place = core.place_change(session);
+    let is_push = session.wants_no_reply() || matches!(place, ChangePlace::Numbered(_));
+    let mut bytes = Vec::new();
+    let mut push = Reply::new(&mut bytes, call.reply.protocol);
+    let mut confirm = |session: &Session, name: Option<&[u8]>| match is_push {
+        true => write_confirmation(&mut push, call.spec.name, session, (kind, name)),
+        false => write_confirmation(&mut call.reply, call.spec.name, session, (kind, name)),
     };
-    if call.session.wants_no_reply() {
-        let mut push_message = Vec::new();
-        write(&mut Reply::new(&mut push_message, call.reply.protocol));
-        call.session.send_push(&push_message);
-    } else {
-        write(&mut call.reply);
+    for name in args.from(1).into_iter().chain(own.iter().map(|name| &**name)) {
+        core.change_subscription(session, (kind, name), is_added, place);
+        confirm(session, Some(name));
+    }
+    if args.len() == 1 && own.is_empty() {
+        confirm(session, None);
+    }
+    match place {
+        ChangePlace::Numbered(number) => core.confirm_at(session, number, bytes),
+        _ if is_push => session.send_push(&bytes),
+        _ => {}
     }
 }
 
 fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
     users::start_feed(core, call);
-    for name in call.args.from(1) {
-        core.subscribe(call.session, subscription_kind, name);
-        confirm_subscription(call, subscription_kind, Some(name));
-    }
-}
-
-fn unsubscribe_all(core: &mut Core, call: &mut NodeCall<'_>, subscription_kind: SubscriptionKind) {
-    for name in call.args.from(1) {
-        core.unsubscribe(call.session, subscription_kind, name);
-        confirm_subscription(call, subscription_kind, Some(name));
-    }
-    if call.args.len() > 1 {
-        return;
-    }
-    let all = call.session.subscriptions.as_ref();
-    let all: Vec<_> =
-        all.map_or_else(Vec::new, |own| own.names(subscription_kind).cloned().collect());
-    for name in &all {
-        core.unsubscribe(call.session, subscription_kind, name);
-        confirm_subscription(call, subscription_kind, Some(name));
-    }
-    if all.is_empty() {
-        confirm_subscription(call, subscription_kind, None);
-    }
+    change_all(core, call, subscription_kind, true);
 }
 
 fn subscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -215,17 +213,17 @@ fn ssubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn unsubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    unsubscribe_all(core, call, SubscriptionKind::Channel);
+    change_all(core, call, SubscriptionKind::Channel, false);
     Ok(())
 }
 
 fn punsubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    unsubscribe_all(core, call, SubscriptionKind::Pattern);
+    change_all(core, call, SubscriptionKind::Pattern, false);
     Ok(())
 }
 
 fn sunsubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    unsubscribe_all(core, call, SubscriptionKind::Shard);
+    change_all(core, call, SubscriptionKind::Shard, false);
     Ok(())
 }
 

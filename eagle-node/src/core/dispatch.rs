@@ -576,9 +576,12 @@ impl Core {
             return true;
         }
         if row.spec.allowed_when_subscribed
-            && (needs_replies || session.is_subscriber())
+            && !needs_replies
+            && !std::mem::take(&mut session.order.has_awaited_publications)
+            && session.is_subscriber()
             && self.waits_for_publications(session)
         {
+            session.order.has_awaited_publications = true;
             return true;
         }
         // Other cores serve `PUBLISH` or `WATCH` at once, even if earlier requests wait there.

@@ -9,7 +9,7 @@
 //! this core has told them that its gate is settled. Gates are settled in the order of their
 //! numbers.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, num::NonZeroU64};
 
 use eagle_pmem::LogPosition;
 use smallvec::SmallVec;
@@ -18,10 +18,7 @@ use super::{
     ShardEngine,
     durability::commit_gate::{DurabilityLevel, DurablePosition},
 };
-use crate::{
-    origin::{ClientId, ConnId, CoreId},
-    shared::cluster::broadcast::BroadcastBatch,
-};
+use crate::origin::{ClientId, ConnId, CoreId};
 
 /// What must end before the position of a gate is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,17 +55,26 @@ pub(crate) struct PublicationGate {
     /// The cores that have got its keyspace events.
     pub(crate) receivers: SmallVec<CoreId, 8>,
     /// The numbers of its messages. Those from `last_run` on were taken together.
-    pub(crate) runs: Vec<MessageRun>,
+    pub(crate) runs: Vec<GateRun>,
     last_run: usize,
-    pub(crate) broadcast: BroadcastBatch,
 }
 
 /// The messages of a transaction that have the same number on a receiver.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MessageRun {
-    pub(crate) receiver: CoreId,
     pub(crate) number: u64,
     pub(crate) len: u64,
+    /// The later number at which they are delivered instead, before the messages of that one.
+    pub(crate) moved_to: Option<NonZeroU64>,
+}
+
+/// A run, as its gate knows it.
+#[derive(Debug)]
+pub(crate) struct GateRun {
+    pub(crate) receiver: CoreId,
+    pub(crate) run: MessageRun,
+    /// The messages themselves, if they are for other nodes. Cores get theirs at once.
+    pub(crate) commands: Vec<u8>,
 }
 
 /// Where a message stands among the publications of a receiver.
@@ -95,27 +101,45 @@ impl MessagePlace {
 }
 
 impl PublicationGate {
-    /// The places of a further message. It joins the last numbers if it may, and if they cover its
-    /// receivers. Numbers that were taken at different times could order it differently on each.
+    /// The places of a further message, which joins the last ones if it may.
+    ///
+    /// Numbers that were taken at different times could order the messages differently on each
+    /// receiver. So if it has a further receiver, they all move to new numbers. Nothing can depend
+    /// on them yet, because their transaction still has its locks.
     pub(crate) fn add_message(
         &mut self,
         receivers: &[CoreId],
         may_join: bool,
-        take_numbers: impl FnOnce() -> SmallVec<u64, 8>,
+        take_numbers: impl FnOnce(&[CoreId]) -> SmallVec<u64, 8>,
     ) -> SmallVec<MessagePlace, 8> {
-        let has_run = |it: &CoreId| self.runs[self.last_run..].iter().any(|r| r.receiver == *it);
-        if !may_join || !receivers.iter().all(has_run) {
-            self.last_run = self.runs.len();
-            let new_run = |(&receiver, number)| MessageRun { receiver, number, len: 0 };
-            self.runs.extend(receivers.iter().zip(take_numbers()).map(new_run));
+        let end = self.runs.len();
+        let joined = if may_join { self.last_run..end } else { end..end };
+        let known = self.runs[joined.clone()].iter().map(|it| it.receiver);
+        let further = receivers.iter().filter(|core| known.clone().all(|it| it != **core));
+        let all = SmallVec::<_, 8>::from_iter(known.clone().chain(further.copied()));
+        if all.len() > joined.len() {
+            self.last_run = end;
+            for (nth, (&receiver, number)) in all.iter().zip(take_numbers(&all)).enumerate() {
+                let commands = self.runs[joined.clone()].get_mut(nth).map_or_default(|old| {
+                    old.run.moved_to = NonZeroU64::new(number);
+                    std::mem::take(&mut old.commands)
+                });
+                let run = MessageRun { number, len: 0, moved_to: None };
+                self.runs.push(GateRun { receiver, run, commands });
+            }
         }
         let place = |receiver: &CoreId| {
-            let run = self.runs[self.last_run..].iter_mut().find(|run| run.receiver == *receiver);
-            let run = run.expect("each receiver has one");
+            let run = &mut self.last_run_of(*receiver).run;
             run.len += 1;
             MessagePlace { number: run.number, is_in_run: true }
         };
         receivers.iter().map(place).collect()
+    }
+
+    /// The run of the last message on one of its receivers.
+    pub(crate) fn last_run_of(&mut self, receiver: CoreId) -> &mut GateRun {
+        let run = self.runs[self.last_run..].iter_mut().find(|it| it.receiver == receiver);
+        run.expect("each receiver has one")
     }
 
     pub(crate) fn add_receivers(&mut self, cores: &[CoreId]) {
@@ -164,7 +188,6 @@ impl PublicationGates {
                 receivers: SmallVec::new(),
                 runs: Vec::new(),
                 last_run: 0,
-                broadcast: BroadcastBatch::default(),
             });
             self.open.push((owner, number));
             number

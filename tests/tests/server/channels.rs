@@ -179,22 +179,28 @@ fn a_script_that_has_published_blocks_neither_publishers_nor_readers() {
 
 #[test]
 fn no_message_comes_between_those_of_a_transaction() {
-    // Two clients publish pairs around writes to other shards, and a third single messages.
-    let script = "for _, it in ipairs{'(', ')'} do redis.call('PUBLISH','room',it) \
-                  redis.call('MSET','a',1,'b',1,'c',1) end";
-    let exec = "MULTI\r\nPUBLISH room (\r\nMSET d 1 e 1 f 1\r\nPUBLISH room )\r\nEXEC".to_owned();
-    let requests = [exec, format!("EVAL \"{script}\" 0"), "PUBLISH room -".to_owned()];
-    for lends in ["yes", "no"] {
+    // Two clients publish pairs around writes to other shards, and a third single messages. Only
+    // the first reader gets those of `door`, so the second message has further receivers then.
+    for (lends, first) in [("yes", "room"), ("no", "room"), ("yes", "door"), ("no", "door")] {
+        let script = format!(
+            "redis.call('PUBLISH','{first}','(') redis.call('MSET','a',1,'b',1,'c',1) \
+             redis.call('PUBLISH','room',')')"
+        );
+        let exec =
+            format!("MULTI\r\nPUBLISH {first} (\r\nMSET d 1 e 1 f 1\r\nPUBLISH room )\r\nEXEC");
+        let requests = [exec, format!("EVAL \"{script}\" 0"), "PUBLISH room -".to_owned()];
         let node = ServerProcess::eagledb(&["--shards", "4", "--lend-cores", lends]);
         let (mut readers, mut writers) = (connect_four(&node), connect_four(&node));
         readers.iter_mut().for_each(|reader| drop(reader.call(&["SUBSCRIBE", "room"])));
+        readers[0].call(&["SUBSCRIBE", first]);
         for (writer, lines) in writers.iter_mut().zip(&requests) {
             writer.write(format!("{lines}\r\n").repeat(ROUNDS).as_bytes()).expect("it reads");
         }
-        let heard = readers
-            .map(|mut it| String::from_iter((0..5 * ROUNDS).map(|_| next(&mut it)[1].clone())));
-        assert_eq!(heard[0].matches("()").count(), 2 * ROUNDS, "{}", heard[0]);
-        assert!(heard.iter().all(|it| *it == heard[0]));
+        let read = |it: &mut _, len| String::from_iter((0..len).map(|_| next(it)[1].clone()));
+        let all = read(&mut readers[0], 5 * ROUNDS);
+        assert_eq!(all.matches("()").count(), 2 * ROUNDS, "{first}: {all}");
+        let of_room = if first == "room" { all } else { all.replace('(', "") };
+        readers[1..].iter_mut().for_each(|it| assert_eq!(read(it, of_room.len()), of_room));
     }
 }
 
@@ -209,6 +215,72 @@ fn a_transaction_gets_no_message_from_before_its_subscription() {
     (0..5).for_each(|_| drop(client.reply().expect("a reply")));
     assert_eq!([(); 2].map(|()| next(&mut other)[1].clone()), ["1", "2"]);
     assert_eq!(next(&mut client), ["message", "2"]);
+}
+
+#[test]
+fn a_transaction_gets_its_messages_from_before_it_has_unsubscribed() {
+    // As in Redis, they follow its reply, and precede the next one.
+    let node = node_with_events("");
+    for (prefix, name, kind) in [("", "room", "message"), ("P", "r*", "pmessage")] {
+        let mut client = RawClient::connect(node.address());
+        let lines = format!(
+            "MULTI\r\n{prefix}SUBSCRIBE {name}\r\nPUBLISH room 1\r\nMSET a 1 b 1 c 1\r\n\
+             {prefix}UNSUBSCRIBE\r\nPUBLISH room 2\r\nEXEC\r\nPING\r\n"
+        );
+        client.write(lines.as_bytes()).expect("it reads");
+        (0..7).for_each(|_| drop(client.reply().expect("a reply")));
+        assert_eq!(next(&mut client), [kind, "1"]);
+        assert_eq!(text(&client.reply().expect("a reply")), "PONG");
+    }
+}
+
+#[test]
+fn a_transaction_of_a_subscriber_follows_a_message_that_is_held_back() {
+    // A script that has published holds its message until it is busy, which is after the `EXEC`.
+    for command in ["PING", "UNSUBSCRIBE"] {
+        let node = ServerProcess::eagledb(&["--shards", "4", "--busy-reply-threshold", "600000"]);
+        let [mut subscriber, mut runner, mut other, _] = connect_four(&node);
+        for line in [&["HELLO", "3"][..], &["SUBSCRIBE", "room"], &["MULTI"], &[command]] {
+            subscriber.call(line);
+        }
+        runner.send(&[b"EVAL", b"redis.call('PUBLISH','room','held') while 1 do end", b"1", b"a"]);
+        wait_until("it has published", || {
+            text(&other.call(&["INFO", "commandstats"])).contains("publish")
+        });
+        subscriber.send(&[b"EXEC"]);
+        other.call(&["CONFIG", "SET", "busy-reply-threshold", "1"]);
+        let first = subscriber.reply().expect("a message");
+        assert!(matches!(&first, RespValue::Push(it) if text(&it[2]) == "held"), "{first:?}");
+    }
+}
+
+#[test]
+fn publish_counts_the_clients_that_get_its_message() {
+    // Four clients subscribe and unsubscribe all the time, while messages wait for their syncs.
+    let node = ServerProcess::eagledb(&["--shards", "4", "--pool", "file", "--sync", "always"]);
+    let (mut readers, mut writers) = (connect_four(&node), connect_four(&node));
+    for round in 0..ROUNDS {
+        for (nth, (reader, writer)) in readers.iter_mut().zip(&mut writers).enumerate() {
+            let lines = format!("MULTI\r\nSET {nth} 1\r\nPUBLISH room 1\r\nEXEC\r\n");
+            reader.write(b"SUBSCRIBE room\r\n").expect("it reads");
+            writer.write((lines + "PUBLISH room 2\r\n").as_bytes()).expect("it reads");
+        }
+        readers.iter_mut().for_each(|reader| reader.send(&[b"UNSUBSCRIBE"]));
+        let (mut counted, mut received) = (0, 0);
+        for (reader, writer) in readers.iter_mut().zip(&mut writers) {
+            assert_eq!(next(reader)[0], "subscribe");
+            while next(reader)[0] == "message" {
+                received += 1;
+            }
+            let replies = [(); 5].map(|()| writer.reply().expect("a reply"));
+            let [.., RespValue::Array(exec), RespValue::Integer(second)] = &replies else {
+                panic!("{replies:?}")
+            };
+            let RespValue::Integer(first) = exec[1] else { panic!("{exec:?}") };
+            counted += first + second;
+        }
+        assert_eq!(counted, received, "in round {round}");
+    }
 }
 
 fn is_closed(error: &std::io::Error) -> bool {

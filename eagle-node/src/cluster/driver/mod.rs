@@ -438,7 +438,6 @@ impl ClusterThread {
         self.control_plane.raft_member.halves_election_timeout =
             setup::halves_election_timeout(&self.shared.config().1);
         self.control_plane.tick();
-        self.request_user_confirmation();
         self.reconcile_topology();
         self.submit_pending_proposal();
         if self.shutdown.is_some() {
@@ -479,6 +478,7 @@ impl ClusterThread {
             self.shared.config().1.failover_timeout_ms().div_ceil(TICK.as_millis() as u64);
         self.checks.tick(&self.shared, &self.control_plane, timeout);
         self.checks.hand_over_if_damaged(&self.shared, &self.handover);
+        self.control_plane.elections.confirms_users = self.shared.config().1.cluster.shares_users();
         self.control_plane.report_own_status(self.own_status(), timeout);
         // The request is sent on the next tick, so not before now.
         self.lease.record_request_time(

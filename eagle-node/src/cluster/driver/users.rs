@@ -3,18 +3,16 @@
 //! A change is acknowledged without a node no sooner than [`PROPAGATION_TIMEOUT_MS`] after its
 //! commit. A node that has applied the result of a Raft ReadIndex has each change that was
 //! committed before it sent the request. So its users are *confirmed* for that long, counted from
-//! the request, and each node keeps sending such requests. Nothing else confirms them, because a
-//! heartbeat may have been delayed. [`crate::acl::login`] has the consequences for clients.
+//! the request. It is the request for a [lease](crate::cluster::failover::lease), which each node
+//! with shared users keeps sending. Nothing else confirms them, because a heartbeat may have been
+//! delayed. [`crate::acl::login`] has the consequences for clients.
 
 use std::convert::Infallible;
 
 use super::ClusterThread;
 use crate::{
     acl::Acl,
-    cluster::{
-        failover::lease::TICK_MS,
-        sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
-    },
+    cluster::sharing::{PROPAGATION_TIMEOUT_MS, UserSharing},
     config::Config,
     shared::{SharedState, cluster::USER_CONFIRMATION_US},
     topology::{Topology, TopologyProposal},
@@ -22,8 +20,6 @@ use crate::{
 
 // The difference is a margin for clock drift.
 const _: () = assert!(USER_CONFIRMATION_US <= PROPAGATION_TIMEOUT_MS * 900);
-/// Maximum ticks between ReadIndex requests. The rest of a confirmation is left for the round trip.
-const REQUEST_TICKS_MAX: u64 = 3;
 
 /// See the [module](self).
 #[derive(Debug, Default)]
@@ -149,18 +145,6 @@ impl ClusterThread {
         }
         control_plane.identity.pending_users = None;
         control_plane.persist_identity();
-    }
-
-    /// Sends a ReadIndex request, if one is due. It also renews the lease that a primary without
-    /// replicas needs for the users.
-    pub(super) fn request_user_confirmation(&mut self) {
-        let (_, config) = self.shared.config();
-        let interval = (config.failover_timeout_ms() / TICK_MS / 10).clamp(1, REQUEST_TICKS_MAX);
-        let is_due = config.cluster.shares_users() && self.ticks.is_multiple_of(interval);
-        let member = &mut self.control_plane.raft_member;
-        if is_due && member.is_caught_up() && member.has_live_leader() {
-            member.request_lease();
-        }
     }
 
     /// Shares the users of this node's configuration. A proposal that was rejected is not repeated.

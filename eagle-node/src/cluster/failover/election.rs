@@ -46,6 +46,8 @@ use crate::{
 const ALIVE_TICKS: u64 = 15;
 /// Maximum number of ticks between a primary's lease requests.
 const RENEWAL_TICKS_MAX: u64 = 10;
+/// The same if they confirm its users. The rest of a confirmation is left for the round trip.
+const CONFIRMATION_TICKS_MAX: u64 = 3;
 /// Ticks for which a primary must keep reporting failure. After the leader stalls, all primaries
 /// briefly report that they have no lease.
 const FAILING_TICKS: u64 = 10;
@@ -127,6 +129,8 @@ impl NodeStatus {
 pub(crate) struct ElectionState {
     /// Ticks of silence after which a primary is replaced.
     timeout_ticks: u64,
+    /// This node's lease requests also confirm its shared users.
+    pub(crate) confirms_users: bool,
     /// The tick since which this node has been the leader with that timeout.
     leader_since: Option<u64>,
     /// When each initial primary was last seen as the only in-sync node. It grants itself its first
@@ -224,7 +228,8 @@ impl ControlPlane {
     }
 
     /// Records this node's own status, on each tick. The primary of a group with replicas also
-    /// renews its lease. `timeout` is `cluster-node-timeout` in ticks.
+    /// renews its lease, as does each node with shared users. `timeout` is `cluster-node-timeout`
+    /// in ticks.
     pub fn report_own_status(&mut self, status: Option<NodeStatus>, timeout: u64) {
         let me = self.identity.id;
         if std::mem::replace(&mut self.elections.timeout_ticks, timeout.max(1)) > timeout {
@@ -239,9 +244,11 @@ impl ControlPlane {
         }
         let is_primary = self.topology().group_of(me).is_some_and(|group| group.primary == me);
         // Several renewals per lease, because responses may get lost.
+        let confirms_users = self.elections.confirms_users;
         let interval = (self.lease_ms().map_or(timeout / 2, |ms| ms / TICK_MS) / 4)
-            .clamp(1, RENEWAL_TICKS_MAX);
-        self.raft_member.set_renewal_interval((status.is_some() && is_primary).then_some(interval));
+            .clamp(1, if confirms_users { CONFIRMATION_TICKS_MAX } else { RENEWAL_TICKS_MAX });
+        let needs_lease = confirms_users || status.is_some() && is_primary;
+        self.raft_member.set_renewal_interval(needs_lease.then_some(interval));
     }
 
     /// The epoch at which this node was elected, if it is the primary of a group with replicas.

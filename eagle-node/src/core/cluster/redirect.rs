@@ -221,44 +221,32 @@ impl SlotView {
         self.leader_seen_us > 0 && self.refreshed_us - self.leader_seen_us <= timeout_us
     }
 
-    /// Until when a primary without replicas may rely on the shared users of a cluster. A change
-    /// of them waits for a silent primary that long.
-    fn user_lease_until_us(&self, config: &Config) -> Option<u64> {
-        let view = self.view.as_ref()?;
-        let requested_us = view.raft.lease_requested_us;
-        let needs_lease = config.cluster.is_enabled
-            && config.cluster.shares_users()
-            && requested_us > 0
-            && view.topology.group_of(view.me)?.replicas.is_empty()
-            && view.topology.nodes().any(|node| node.id != view.me);
-        // The other nodes may not know of a longer timeout yet.
-        let announced_ms = view.topology.announced_timeout_ms(view.me).unwrap_or(u64::MAX);
-        needs_lease.then(|| requested_us + config.failover_timeout_ms().min(announced_ms) * 1000)
-    }
-
     /// Recomputes when this primary's lease expires.
     fn renew_lease(&mut self, config: &Config) {
-        let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_duration_ms);
-        let lease_duration_us =
-            granted_ms.unwrap_or(config.failover_timeout_ms() / 2).saturating_mul(1000);
-        let group = self.view.as_ref().and_then(|view| {
-            let group = view.topology.group_of(view.me)?;
-            let needs_lease = group.primary == view.me && !group.replicas.is_empty();
-            needs_lease.then_some((view.raft.lease_requested_us, group.primary_epoch))
-        });
-        self.lease_until_us = match group {
-            None => {
-                self.primary_since_us = None;
-                self.user_lease_until_us(config).unwrap_or(u64::MAX)
-            }
-            // No lease was requested yet, and no election has taken place.
-            Some((0, 0)) => {
-                *self.primary_since_us.get_or_insert(self.refreshed_us) + lease_duration_us
-            }
-            // An elected primary must obtain a lease before it serves.
-            Some((0, _)) => 0,
-            Some((requested_us, _)) => requested_us + lease_duration_us,
+        let since_us = self.primary_since_us.take().unwrap_or(self.refreshed_us);
+        self.lease_until_us = u64::MAX;
+        let Some(view) = &self.view else { return };
+        let Some(group) = view.topology.group_of(view.me).filter(|it| it.primary == view.me) else {
+            return;
         };
+        let (start_us, lease_us) =
+            (view.raft.lease_requested_us, view.raft.lease_us(config.failover_timeout_ms()));
+        if !group.replicas.is_empty() {
+            self.lease_until_us = match (start_us, group.primary_epoch) {
+                // No lease was requested yet, and no election has taken place.
+                (0, 0) => self.primary_since_us.insert(since_us).saturating_add(lease_us),
+                // An elected primary must obtain a lease before it serves.
+                (0, _) => 0,
+                _ => start_us.saturating_add(lease_us),
+            };
+        } else if config.cluster.is_enabled
+            && config.cluster.shares_users()
+            && start_us > 0
+            && view.topology.nodes().any(|node| node.id != view.me)
+        {
+            // Nobody replaces it. Only a change of the users waits for it, for a whole timeout.
+            self.lease_until_us = start_us.saturating_add(lease_us.saturating_mul(2));
+        }
     }
 
     /// Recomputes which slots are served. `confirmed_epoch` is the election epoch in which this

@@ -185,6 +185,7 @@ fn may_move(core: &Core, session: &Session) -> bool {
     is_between_requests
         && is_ordinary_client
         && !has_slot_state
+        && !core.owes_publications(session)
         && session.close_state == CloseState::Open
         && !session.socket.is_eof
         && (session.transaction.is_none() || session.is_queueing_multi())
@@ -310,7 +311,7 @@ fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSo
     core.sessions.client_memory.remove(&mut session, &core.shared.client_memory);
     core.sessions.open_count -= 1;
     (session.core, session.conn) = (transfer.to, new_conn);
-    session.order.local_writes_end = LogPosition::default();
+    (session.order.local_writes_end, session.order.publications_end) = (LogPosition::default(), 0);
     (session.stop_reason, session.is_addressed) = (StopReason::Arriving, transfer.is_addressed);
     (session.accounting, session.lists, session.turn) = Default::default();
     (session.output_timers, session.hold_waits) = Default::default();

@@ -10,7 +10,7 @@ use crate::{
         notify::tables::{GateId, PendingPublication},
         rpc::events::PeerEvent,
     },
-    engine::publication_gates::{GateOwner, MessageRun},
+    engine::publication_gates::{GateOwner, GateRun},
     shared::subscribers::numbers::OTHER_NODES,
 };
 
@@ -44,14 +44,15 @@ impl Core {
                 let event = PeerEvent::GateSettled { number: gate.number, is_lost };
                 self.events_for(core).add(event, DbId(0), &[]);
             }
-            for MessageRun { receiver, number, len } in gate.runs {
-                if receiver != OTHER_NODES {
-                    let event = PeerEvent::MessagesSettled { number, len, is_lost };
+            for GateRun { receiver, run, commands } in gate.runs {
+                if receiver == OTHER_NODES {
+                    // They could not tell that a message is missing, so they get it in any case.
+                    self.ongoing.cluster_broadcast.add(run.number, |to| to.extend(commands));
+                } else {
+                    let event = PeerEvent::MessagesSettled { run, is_lost };
                     self.events_for(receiver).add(event, DbId(0), &[]);
                 }
             }
-            // Other nodes could not tell that a message is missing, so they get it in any case.
-            self.ongoing.cluster_broadcast.append(gate.broadcast);
         }
     }
 

@@ -155,17 +155,31 @@ impl Core {
         self.ongoing.keyspace_events.delivered == count
     }
 
-    /// Whether a command must wait for the events and messages from before it, because it changes
-    /// the client's subscriptions or marks a place among its messages. If so, stops the session.
+    /// Whether a command must wait for the events and messages from before it, because it marks a
+    /// place among the client's messages. If so, stops the session.
     pub(crate) fn waits_for_publications(&mut self, session: &mut Session) -> bool {
-        if std::mem::take(&mut session.order.has_awaited_publications) || self.has_delivered_all() {
-            return false;
+        session.order.publications_end = self.shared.publication_numbers(self.cores).count(self.id);
+        self.stop_for_publications(session)
+    }
+
+    /// Whether some publications must still precede a client's next reply.
+    #[inline]
+    pub(crate) fn owes_publications(&self, session: &Session) -> bool {
+        session.order.publications_end > self.ongoing.keyspace_events.delivered
+    }
+
+    /// Stops a session while that is so, unless it waits for something else. Returns whether it is.
+    #[inline]
+    pub(crate) fn stop_for_publications(&mut self, session: &mut Session) -> bool {
+        let is_owed = self.owes_publications(session);
+        if is_owed
+            && matches!(session.stop_reason, StopReason::None | StopReason::AwaitsPublications)
+        {
+            session.stop_reason = StopReason::AwaitsPublications;
+            let waiter = (session.order.publications_end, session.conn);
+            self.ongoing.keyspace_events.waiters.insert(waiter);
         }
-        let count = self.shared.publication_numbers(self.cores).count(self.id);
-        self.ongoing.keyspace_events.waiters.push_back((count, session.conn));
-        session.order.has_awaited_publications = true;
-        session.stop_reason = StopReason::AwaitsPublications;
-        true
+        is_owed
     }
 
     /// Whether a command of an `EXEC` must wait for the earlier ones, so that their events are in
@@ -210,9 +224,8 @@ impl Core {
                     let event = PendingPublication::Event((from, gate), event, db, key.into());
                     *self.ongoing.keyspace_events.entry(number) = Some(event);
                 }
-                PeerEvent::MessagesSettled { number, len, is_lost } => {
-                    let run = self.ongoing.keyspace_events.run(number);
-                    (run.len, run.is_lost) = (Some(len), is_lost);
+                PeerEvent::MessagesSettled { run, is_lost } => {
+                    self.ongoing.keyspace_events.run(run.number).settled = Some((run, is_lost));
                 }
                 PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
                 PeerEvent::NameUse { kind, is_added } => {
@@ -278,21 +291,32 @@ impl Core {
     /// Publishes the events and messages that are next, and resumes the clients that await them.
     fn publish_events(&mut self) {
         while self.ongoing.keyspace_events.has_due() {
+            let number = self.ongoing.keyspace_events.delivered;
             match self.ongoing.keyspace_events.advance().expect("it is due") {
-                PendingPublication::Event(_, event, db, key) => self.publish_event(event, db, &key),
-                PendingPublication::Message(message) => self.publish_pending(*message, false),
-                PendingPublication::Run(run) => {
-                    for message in run.messages {
-                        self.publish_pending(message, run.is_lost);
+                PendingPublication::Event(_, event, db, key) => {
+                    self.publish_event(number, event, db, &key);
+                }
+                PendingPublication::Message(it) => self.publish_pending(number, *it, false),
+                PendingPublication::Run(run) => self.publish_run(*run),
+                PendingPublication::Confirmation(conn, bytes) => {
+                    if self.update_session(conn, |_, session| session.send_push(&bytes)) {
+                        self.sessions.mark_for_flush(conn);
                     }
                 }
                 PendingPublication::Dropped => {}
             }
         }
-        let KeyspaceEvents { waiters, delivered, pending, .. } = &mut self.ongoing.keyspace_events;
-        while let Some((_, conn)) = waiters.pop_front_if(|(count, _)| count <= delivered) {
-            self.sessions.resume_session(conn, StopReason::AwaitsPublications);
+        while let Some(&(count, conn)) = self.ongoing.keyspace_events.waiters.first()
+            && count <= self.ongoing.keyspace_events.delivered
+        {
+            self.ongoing.keyspace_events.waiters.pop_first();
+            if self.sessions.get(conn).is_some_and(|session| !self.owes_publications(session)) {
+                self.sessions.resume_session(conn, StopReason::AwaitsPublications);
+            }
         }
+        let KeyspaceEvents { subscription_changes, delivered, pending, .. } =
+            &mut self.ongoing.keyspace_events;
+        subscription_changes.forget_until(*delivered);
         if pending.is_empty() {
             pending.shrink_to(RETAINED_PENDING_MAX);
             self.ongoing.keyspace_events.waiting_bytes = 0;
@@ -300,13 +324,14 @@ impl Core {
     }
 
     /// Publishes an event on each kind of channel that is enabled.
-    fn publish_event(&mut self, event: KeyEvent, DbId(db): DbId, key: &[u8]) {
+    fn publish_event(&mut self, number: u64, event: KeyEvent, DbId(db): DbId, key: &[u8]) {
         let (flags, name) = (self.ongoing.keyspace_events.notify_flags, event.name.as_bytes());
         let mut publish = |is_enabled: bool, kind: &str, subject: &[&[u8]], message: &[&[u8]]| {
             if is_enabled {
                 let mut channel = format!("__{kind}@{db}__:").into_bytes();
                 subject.iter().for_each(|part| channel.extend_from_slice(part));
-                self.deliver_message(SubscriptionKind::Channel, &channel, &message.concat(), None);
+                let to = (SubscriptionKind::Channel, &channel[..]);
+                self.deliver_message(number, to, &message.concat(), None);
             }
         };
         if event.class != EventClass::SUBKEYS {

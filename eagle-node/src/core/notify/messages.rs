@@ -3,8 +3,7 @@
 //!
 //! The messages of a transaction share a number, so that no other comes between them. A receiver
 //! delivers them together, once the transaction's [gate](crate::engine::publication_gates) is
-//! settled. A message gets a new number if it has further receivers, or if keyspace events may
-//! precede it.
+//! settled. A message gets a number of its own if keyspace events may precede it.
 
 use std::sync::Arc;
 
@@ -16,7 +15,7 @@ use crate::{
         Core,
         connection::Session,
         moves::pins,
-        notify::tables::{PendingMessage, Subscription},
+        notify::tables::{PendingMessage, PendingRun},
         rpc::{
             events::EVENTS_BYTES_MAX,
             link::ReportRequest,
@@ -24,8 +23,11 @@ use crate::{
         },
     },
     engine::publication_gates::{GateOwner, MessagePlace},
-    origin::{ConnId, CoreId},
-    shared::{client_memory::SharedCopy, subscribers::numbers::OTHER_NODES},
+    origin::CoreId,
+    shared::{
+        client_memory::SharedCopy, cluster::broadcast::encode_message,
+        subscribers::numbers::OTHER_NODES,
+    },
 };
 
 impl Core {
@@ -45,7 +47,9 @@ impl Core {
         if !session.keys_are_locked() {
             let numbers = self.shared.publication_numbers(self.cores).take(&receivers);
             if is_broadcast {
-                self.ongoing.cluster_broadcast.add(numbers[cores.len()], args);
+                self.ongoing
+                    .cluster_broadcast
+                    .add(numbers[cores.len()], |to| encode_message(to, args));
             }
             return numbers.iter().map(|number| MessagePlace::single(*number)).collect();
         }
@@ -54,9 +58,9 @@ impl Core {
             .then(|| self.engine.durability_level(session.options.durability));
         let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
         let numbers = self.shared.publication_numbers(self.cores);
-        let places = gate.add_message(&receivers, may_join, || numbers.take(&receivers));
+        let places = gate.add_message(&receivers, may_join, |all| numbers.take(all));
         if is_broadcast {
-            gate.broadcast.add(places[cores.len()].number, args);
+            encode_message(&mut gate.last_run_of(OTHER_NODES).commands, args);
         }
         places
     }
@@ -80,12 +84,12 @@ impl Core {
         args: Args<'_>,
     ) -> u64 {
         if self.ongoing.keyspace_events.advance_to(place) {
-            return self.deliver_message(kind, &args[1], &args[2], None);
+            return self.deliver_message(place.number, (kind, &args[1]), &args[2], None);
         }
         pins::pin_listeners(self);
         let message = PendingMessage::new(kind, args, None, None);
         self.ongoing.keyspace_events.add_message(place, message);
-        self.count_receivers(kind, &args[1])
+        self.count_receivers(place.number, (kind, &args[1]))
     }
 
     /// Serves this core's part of `PUBLISH`. The fourth argument has its place.
@@ -102,7 +106,8 @@ impl Core {
         let request = ReportRequest { request_bytes, ..request };
         let events = &mut self.ongoing.keyspace_events;
         if events.advance_to(place) {
-            let count = self.deliver_message(kind, &args[1], message, shared.clone());
+            let count =
+                self.deliver_message(place.number, (kind, &args[1]), message, shared.clone());
             return self.send_report(request, ReportPayload::Counts(vec![count]));
         }
         // A transaction cannot end without the count. Other requests return their credit, which
@@ -112,38 +117,39 @@ impl Core {
         let mut request = Some(request);
         if let Some(request) = request.take_if(|_| is_answered) {
             pins::pin_listeners(self);
-            let count = self.count_receivers(kind, &args[1]);
+            let count = self.count_receivers(place.number, (kind, &args[1]));
             self.send_report(request, ReportPayload::Counts(vec![count]));
         }
         let message = PendingMessage::new(kind, args, shared, request);
         self.ongoing.keyspace_events.add_message(place, message);
     }
 
+    /// Delivers the messages of a transaction, or passes them on to their later number.
+    pub(super) fn publish_run(&mut self, pending: PendingRun) {
+        let PendingRun { moved: mut all, messages, settled } = pending;
+        let (run, is_lost) = settled.expect("it is due");
+        all.extend(messages);
+        match run.moved_to {
+            Some(number) => self.ongoing.keyspace_events.run(number.get()).moved = all,
+            None => all.into_iter().for_each(|it| self.publish_pending(run.number, it, is_lost)),
+        }
+    }
+
     /// Delivers a message that has waited. The write of a lost one may or may not survive, so its
     /// receivers are closed instead.
-    pub(super) fn publish_pending(&mut self, pending: PendingMessage, is_lost: bool) {
+    pub(super) fn publish_pending(&mut self, number: u64, pending: PendingMessage, is_lost: bool) {
         let PendingMessage { kind, args, shared, request } = pending;
         let (channel, own) = (&args.as_args()[1], &args.as_args()[2]);
         if is_lost {
             return self
-                .receivers(kind, channel)
+                .receivers(number, (kind, channel))
                 .clients()
                 .for_each(|conn| self.kill_client(conn, false));
         }
         let message = shared.as_ref().map_or(own, |shared| shared.bytes());
-        let count = self.deliver_message(kind, channel, message, shared.clone());
+        let count = self.deliver_message(number, (kind, channel), message, shared.clone());
         if let Some(request) = request {
             self.send_report(request, ReportPayload::Counts(vec![count]));
-        }
-    }
-
-    /// Keeps what was published so far from a new subscription. Any other `SUBSCRIBE` waits for
-    /// that, but one within a transaction cannot, because its own messages wait for its end.
-    pub(super) fn skip_earlier_publications(&mut self, conn: ConnId, subscription: Subscription) {
-        if !self.has_delivered_all() {
-            let first = self.shared.publication_numbers(self.cores).count(self.id);
-            self.ongoing.keyspace_events.late_subscriptions.add(first, conn, subscription);
-            self.engine.publication_gates.end_runs(conn);
         }
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use ahash::AHashSet;
 use eagle_resp::{Protocol, Reply, ReplyReferences, pieces::SHARED_LEN_MIN};
 use eagle_shard::{glob, slot::SlotId};
+use smallvec::SmallVec;
 
 use crate::{
     acl::AclUser,
@@ -20,7 +21,10 @@ use crate::{
         Core,
         connection::Session,
         moves::pins,
-        notify::tables::{ChannelName, ChannelTable, MessageReceivers, Subscription},
+        notify::{
+            subscription_changes::ChangePlace,
+            tables::{ChannelName, ChannelTable, MessageReceivers, Subscription},
+        },
         rpc::report::SubscriptionKind,
     },
     origin::{ConnId, CoreId},
@@ -122,9 +126,6 @@ impl Core {
                 self.shared.keyspace_subscribers.update(self.id, |count| count + 1);
             }
         }
-        if session.keys_are_locked() {
-            self.skip_earlier_publications(session.conn, (kind, name.clone()));
-        }
         // The core that the name hashes to counts the distinct names of all cores.
         if is_first {
             self.report_name_use(kind as u8, &name, true);
@@ -133,7 +134,7 @@ impl Core {
     }
 
     /// Removes a subscription of a client.
-    pub(crate) fn unsubscribe(
+    pub(super) fn unsubscribe(
         &mut self,
         session: &mut Session,
         kind: SubscriptionKind,
@@ -208,6 +209,9 @@ impl Core {
         for (kind, table) in SubscriptionKind::ALL.into_iter().zip(&self.ongoing.channels.tables) {
             let matching = table.iter().filter(|(name, _)| may_match_events(kind, name, lost));
             clients.extend(matching.flat_map(|(_, clients)| clients));
+            let changed = &self.ongoing.keyspace_events.subscription_changes.by_name[kind as usize];
+            let matching = changed.iter().filter(|(name, _)| may_match_events(kind, name, lost));
+            clients.extend(matching.flat_map(|(_, changes)| changes.clients()));
         }
         self.close_lagging_clients(clients);
     }
@@ -239,14 +243,19 @@ impl Core {
         for (name, clients) in foreign {
             for conn in clients {
                 self.update_session(conn, |core, session| {
-                    core.unsubscribe(session, SubscriptionKind::Shard, &name);
+                    let place = core.place_change(session);
+                    let subscription = (SubscriptionKind::Shard, &*name);
+                    core.change_subscription(session, subscription, false, place);
                     let mut bytes = Vec::new();
                     let mut reply = Reply::new(&mut bytes, session.client_protocol());
                     reply.push(3);
                     reply.bulk(b"sunsubscribe");
                     reply.bulk(&name);
                     reply.integer(session.subscription_count(SubscriptionKind::Shard) as i64);
-                    session.send_push(&bytes);
+                    match place {
+                        ChangePlace::Numbered(number) => core.confirm_at(session, number, bytes),
+                        _ => session.send_push(&bytes),
+                    }
                 });
             }
         }
@@ -259,34 +268,50 @@ impl Core {
         all
     }
 
-    /// The clients of this core that would get a message now.
-    pub(super) fn receivers(&self, kind: SubscriptionKind, channel: &[u8]) -> MessageReceivers {
+    /// The clients of this core that get the message with this number.
+    pub(super) fn receivers(
+        &self,
+        number: u64,
+        (kind, channel): (SubscriptionKind, &[u8]),
+    ) -> MessageReceivers {
+        const PATTERNS: usize = SubscriptionKind::Pattern as usize;
         let tables = &self.ongoing.channels.tables;
-        let patterns = tables[SubscriptionKind::Pattern as usize].iter().filter(|(pattern, _)| {
+        let changed = &self.ongoing.keyspace_events.subscription_changes.by_name;
+        let subscribers = |kind: usize, name: &[u8], present: Option<&SmallVec<ConnId, 2>>| {
+            let mut clients = present.cloned().unwrap_or_default();
+            if let Some(changes) = changed[kind].get(name) {
+                changes.undo_after(number, &mut clients);
+            }
+            clients
+        };
+        let present = tables[PATTERNS].iter().map(|(pattern, clients)| (pattern, Some(clients)));
+        let removed = changed[PATTERNS].keys().filter(|it| !tables[PATTERNS].contains_key(*it));
+        let patterns = present.chain(removed.map(|it| (it, None))).filter(|(pattern, _)| {
             kind != SubscriptionKind::Shard
                 && glob::matches(pattern, channel, glob::MatchCase::Sensitive)
         });
         MessageReceivers {
-            by_channel: tables[kind as usize].get(channel).cloned().unwrap_or_default(),
-            by_pattern: patterns.map(|(name, clients)| (name.clone(), clients.clone())).collect(),
+            by_channel: subscribers(kind as usize, channel, tables[kind as usize].get(channel)),
+            by_pattern: patterns
+                .map(|(name, present)| (name.clone(), subscribers(PATTERNS, name, present)))
+                .collect(),
         }
     }
 
-    pub(super) fn count_receivers(&self, kind: SubscriptionKind, channel: &[u8]) -> u64 {
-        self.receivers(kind, channel).clients().count() as u64
+    pub(super) fn count_receivers(&self, number: u64, to: (SubscriptionKind, &[u8])) -> u64 {
+        self.receivers(number, to).clients().count() as u64
     }
 
     /// Sends a message to the subscribers on this core. Returns how many times it was sent.
     /// `shared` is a copy of it, if one exists.
     pub(super) fn deliver_message(
         &mut self,
-        kind: SubscriptionKind,
-        channel: &[u8],
+        number: u64,
+        (kind, channel): (SubscriptionKind, &[u8]),
         message: &[u8],
         mut shared: Option<Arc<SharedCopy>>,
     ) -> u64 {
-        let mut receivers = self.receivers(kind, channel);
-        receivers.remove_late(&self.ongoing.keyspace_events.late_subscriptions, (kind, channel));
+        let receivers = self.receivers(number, (kind, channel));
         let name: &[u8] = if kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut count =
             self.push_to_clients(&receivers.by_channel, &[name, channel], message, &mut shared);

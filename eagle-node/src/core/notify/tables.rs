@@ -17,8 +17,11 @@ use smallvec::SmallVec;
 
 use crate::{
     config::NotifyFlags,
-    core::rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
-    engine::publication_gates::MessagePlace,
+    core::{
+        notify::subscription_changes::SubscriptionChanges,
+        rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
+    },
+    engine::publication_gates::{MessagePlace, MessageRun},
     origin::{ClientId, ConnId, CoreId},
     shared::{
         client_memory::SharedCopy,
@@ -268,7 +271,9 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 pub(super) enum PendingPublication {
     Event(GateId, KeyEvent, DbId, Box<[u8]>),
     Message(Box<PendingMessage>),
-    Run(PendingRun),
+    Run(Box<PendingRun>),
+    /// The reply to a `SUBSCRIBE` or `UNSUBSCRIBE`.
+    Confirmation(ConnId, Vec<u8>),
     /// An event whose write was not acknowledged.
     Dropped,
 }
@@ -276,10 +281,11 @@ pub(super) enum PendingPublication {
 /// The messages of a transaction that share a number, as far as they have arrived.
 #[derive(Debug, Default)]
 pub(super) struct PendingRun {
+    /// Those that have moved here from an earlier number.
+    pub(super) moved: Vec<PendingMessage>,
     pub(super) messages: Vec<PendingMessage>,
-    /// How many there are, once their gate is settled.
-    pub(super) len: Option<u64>,
-    pub(super) is_lost: bool,
+    /// What their gate has reported, once it is settled, and whether it is lost.
+    pub(super) settled: Option<(MessageRun, bool)>,
 }
 
 /// A `PUBLISH` that waits.
@@ -310,47 +316,7 @@ pub(super) struct MessageReceivers {
     pub(super) by_pattern: Vec<(ChannelName, SmallVec<ConnId, 2>)>,
 }
 
-/// The subscriptions that only begin with a later publication.
-#[derive(Debug, Default)]
-pub(super) struct LateSubscriptions {
-    /// With the numbers of those publications, in ascending order.
-    order: VecDeque<(u64, (ConnId, Subscription))>,
-    /// How often each one is in `order`.
-    counts: AHashMap<(ConnId, Subscription), u32>,
-}
-
-impl LateSubscriptions {
-    pub(super) fn add(&mut self, first: u64, conn: ConnId, subscription: Subscription) {
-        *self.counts.entry((conn, subscription.clone())).or_default() += 1;
-        self.order.push_back((first, (conn, subscription)));
-    }
-
-    /// Forgets those that get the publication with this number.
-    #[inline]
-    fn begin(&mut self, number: u64) {
-        while let Some((_, key)) = self.order.pop_front_if(|(first, _)| *first <= number) {
-            if let Some(count @ 2..) = self.counts.remove(&key) {
-                self.counts.insert(key, count - 1);
-            }
-        }
-    }
-}
-
 impl MessageReceivers {
-    /// Removes the subscriptions that have not begun from those that get a message on this channel.
-    pub(super) fn remove_late(&mut self, late: &LateSubscriptions, of: (SubscriptionKind, &[u8])) {
-        if late.order.is_empty() {
-            return;
-        }
-        let remove = |subscription: Subscription, clients: &mut SmallVec<ConnId, 2>| {
-            clients.retain(|conn| !late.counts.contains_key(&(*conn, subscription.clone())));
-        };
-        remove((of.0, of.1.into()), &mut self.by_channel);
-        for (pattern, clients) in &mut self.by_pattern {
-            remove((SubscriptionKind::Pattern, pattern.clone()), clients);
-        }
-    }
-
     /// Each client, once for each of its subscriptions.
     pub(super) fn clients(&self) -> impl Iterator<Item = ConnId> {
         let by_pattern = self.by_pattern.iter().flat_map(|(_, clients)| clients);
@@ -380,11 +346,11 @@ pub(crate) struct KeyspaceEvents {
     pub(super) pending: VecDeque<Option<PendingPublication>>,
     /// The bytes of the messages that have had to wait, since none was pending.
     pub(super) waiting_bytes: usize,
-    pub(super) late_subscriptions: LateSubscriptions,
+    pub(super) subscription_changes: SubscriptionChanges,
     /// The last gate that each core has settled.
     settled: Vec<u64>,
-    /// The clients whose next command waits until so many are delivered, in ascending order.
-    pub(super) waiters: VecDeque<(u64, ConnId)>,
+    /// The clients whose next command waits until so many are delivered.
+    pub(super) waiters: BTreeSet<(u64, ConnId)>,
     /// The channels, patterns and prefixes that this core counts, each with the number of cores
     /// that use it.
     pub(super) name_use_counts: AHashMap<(u8, Box<[u8]>), u32>,
@@ -432,7 +398,6 @@ impl KeyspaceEvents {
 
     /// Counts the next one as delivered, and returns it if it was pending.
     pub(super) fn advance(&mut self) -> Option<PendingPublication> {
-        self.late_subscriptions.begin(self.delivered);
         self.delivered += 1;
         self.pending.pop_front().flatten()
     }
@@ -444,8 +409,12 @@ impl KeyspaceEvents {
             PendingPublication::Event((core, gate), ..) => {
                 *gate <= self.settled.get(core.index()).copied().unwrap_or(0)
             }
-            PendingPublication::Run(run) => run.len == Some(run.messages.len() as u64),
-            PendingPublication::Message(_) | PendingPublication::Dropped => true,
+            PendingPublication::Run(run) => {
+                run.settled.is_some_and(|(settled, _)| settled.len == run.messages.len() as u64)
+            }
+            PendingPublication::Message(_)
+            | PendingPublication::Confirmation(..)
+            | PendingPublication::Dropped => true,
         })
     }
 

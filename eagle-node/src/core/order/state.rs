@@ -29,6 +29,8 @@ pub(crate) struct OrderState {
     pub(crate) has_many_writes: bool,
     /// Its next command has waited for the keyspace events and messages from before it.
     pub(crate) has_awaited_publications: bool,
+    /// How many of those its core must deliver before its next reply.
+    pub(crate) publications_end: u64,
     /// A command in flight may create a link, which the link filter lacks until then.
     pub(crate) may_create_link: bool,
 }

@@ -105,6 +105,8 @@ pub(crate) struct MultiState {
     selected_db: Option<DbId>,
     /// The slots of their shard channels.
     channel_slots: Vec<SlotId>,
+    /// One of them marks a place among a subscriber's messages, and has not waited for those yet.
+    follows_publications: bool,
     /// A request was refused, so `EXEC` runs nothing.
     is_dirty: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
@@ -250,6 +252,7 @@ impl Core {
                 let channels = spec.shard_channels.iter().flat_map(|range| range.indices(args));
                 transaction.channel_slots.extend(channels.map(|at| SlotId::of(&args[at])));
             }
+            transaction.follows_publications |= spec.allowed_when_subscribed;
             if linked::announce(self, spec, args) {
                 transaction.contents.needs |= TransactionNeeds::NEW_LINK;
             }
@@ -273,6 +276,13 @@ impl Core {
         row: &'static CommandRow,
         now: TurnTime,
     ) -> DispatchFlow {
+        if session.is_subscriber()
+            && (session.transaction.as_mut())
+                .is_some_and(|it| std::mem::take(&mut it.follows_publications))
+            && self.waits_for_publications(session)
+        {
+            return DispatchFlow::Wait;
+        }
         session.transaction.iter_mut().for_each(|it| it.contents.cover_links(&self.engine.shard));
         let Some(transaction) = &session.transaction else {
             return session.reply_error("ERR EXEC without MULTI");
@@ -607,6 +617,7 @@ impl Core {
         session.replies.count_errors(&mut self.metrics.stats);
         remove_multi_state(self, session, now);
         session.clear_caching_flag(None);
+        self.stop_for_publications(session);
         self.sessions.continue_session(session);
     }
 

@@ -8,7 +8,7 @@ use eagle_resp::{Args, encode_into};
 /// Messages are added to a frame until it has this size.
 const FRAME_BYTES: usize = 64 << 10;
 
-/// Encoded messages with consecutive numbers. Several may have the same.
+/// Encoded messages with consecutive numbers. A number may have several, or none.
 #[derive(Debug)]
 struct BroadcastPart {
     numbers: Range<u64>,
@@ -22,25 +22,22 @@ pub struct BroadcastBatch {
     bytes_len: u64,
 }
 
+/// Appends a `PUBLISH`, as other nodes get it.
+pub(crate) fn encode_message(commands: &mut Vec<u8>, args: Args<'_>) {
+    encode_into(commands, [b"PUBLISH", &args[1], &args[2]]);
+}
+
 impl BroadcastBatch {
-    /// Adds a `PUBLISH`. Those with the same number must follow each other.
-    pub(crate) fn add(&mut self, number: u64, args: Args<'_>) {
-        let continues =
-            |it: &BroadcastPart| (it.numbers.end - 1..=it.numbers.end).contains(&number);
-        if !self.parts.last().is_some_and(continues) {
+    /// Adds the messages of a number, which `write` appends with [`encode_message`].
+    pub(crate) fn add(&mut self, number: u64, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.parts.last().is_none_or(|last| last.numbers.end != number) {
             self.parts.push(BroadcastPart { numbers: number..number, commands: Vec::new() });
         }
         let part = self.parts.last_mut().expect("it has one");
         let before = part.commands.len();
-        encode_into(&mut part.commands, [b"PUBLISH", &args[1], &args[2]]);
+        write(&mut part.commands);
         part.numbers.end = number + 1;
         self.bytes_len += (part.commands.len() - before) as u64;
-    }
-
-    /// Adds the messages of a transaction.
-    pub(crate) fn append(&mut self, other: Self) {
-        self.parts.extend(other.parts);
-        self.bytes_len += other.bytes_len;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -78,7 +75,7 @@ impl BroadcastOrder {
         }
         self.next = numbers.end;
         self.bytes_len -= commands.len() as u64;
-        Some(commands)
+        (!commands.is_empty()).then_some(commands)
     }
 
     /// Gives up waiting for the next missing messages. Returns whether any others remain.
@@ -99,23 +96,30 @@ mod tests {
 
     fn batch(messages: &[(u64, &str)]) -> BroadcastBatch {
         let mut batch = BroadcastBatch::default();
-        for (number, text) in messages {
-            let args = OwnedArgs::from_iter(["publish", "c", text].map(str::as_bytes));
-            batch.add(*number, args.as_args());
+        for (number, letters) in messages {
+            batch.add(*number, |commands| {
+                for letter in letters.bytes() {
+                    let args = OwnedArgs::from_iter([&b"publish"[..], b"c", &[letter]]);
+                    encode_message(commands, args.as_args());
+                }
+            });
         }
         batch
     }
 
     #[test]
     fn messages_leave_by_their_numbers() {
-        // Two cores have published while a transaction with number 0 waited for its sync.
+        // Two cores have published while a transaction waited for its sync. It has moved from
+        // number 0 to 1.
         let mut order = BroadcastOrder::default();
-        order.add(batch(&[(2, "d"), (3, "e"), (6, "h")]));
-        order.add(batch(&[(1, "c"), (4, "f")]));
+        order.add(batch(&[(3, "d"), (4, "e"), (7, "h")]));
+        order.add(batch(&[(2, "c"), (5, "f")]));
         assert_eq!(order.take_due(), None);
-        order.add(batch(&[(0, "a"), (0, "b")]));
-        let expected = batch(&["a", "b", "c", "d", "e", "f"].map(|text| (0, text)));
+        order.add(batch(&[(0, "")]));
+        assert_eq!(order.take_due(), None);
+        order.add(batch(&[(1, "ab")]));
+        let expected = batch(&[(0, "abcdef")]);
         assert_eq!(order.take_due().as_ref(), Some(&expected.parts[0].commands));
-        assert_eq!((order.take_due(), order.bytes_len()), (None, batch(&[(6, "h")]).bytes_len()));
+        assert_eq!((order.take_due(), order.bytes_len()), (None, batch(&[(7, "h")]).bytes_len()));
     }
 }

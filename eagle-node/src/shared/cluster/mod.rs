@@ -125,6 +125,13 @@ pub struct RaftStatus {
     pub membership_wait: Option<MembershipWait>,
 }
 
+impl RaftStatus {
+    /// The duration of this node's lease in microseconds, given its `cluster-node-timeout`.
+    pub(crate) fn lease_us(&self, timeout_ms: u64) -> u64 {
+        self.lease_duration_ms.unwrap_or(timeout_ms / 2).saturating_mul(1000)
+    }
+}
+
 /// What a member waits for before the cluster can rely on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipWait {
