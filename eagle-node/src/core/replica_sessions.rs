@@ -104,7 +104,10 @@ impl Core {
             let (acked, synced) = (replicas.acked_batch(self.id), replicas.synced_batch(self.id));
             let state = if generation > 0 { replicas.copy_state() } else { CopyState::Normal };
             let before = std::mem::replace(&mut self.engine.copy_state, state);
-            self.engine.has_begun_refusing |= state == CopyState::Refusing && before != state;
+            if before != state {
+                self.engine.has_begun_refusing = state == CopyState::Refusing;
+                replicas.set_closed_writers(self.id, false);
+            }
             if generation > 0 {
                 let is_single_copy = self.engine.copy_state == CopyState::Syncing;
                 let released = self.engine.release_batches(acked, is_single_copy);
@@ -126,14 +129,16 @@ impl Core {
     fn close_waiting_writers(&mut self) {
         let watermarks = self.engine.gate.watermarks();
         let waits = |session: &&Session| {
-            let has_writes = session.replies.awaits_durability(watermarks)
-                || session.replies.pending_write_count() > 0;
             !session.is_replica()
-                && (session.holds_transaction_locks() || has_writes && !session.is_command_blocked)
+                && (session.is_in_transaction()
+                    || session.transaction.is_some() && !session.is_queueing_multi()
+                    || session.replies.awaits_durability(watermarks)
+                    || session.replies.pending_write_count() > 0)
         };
         for conn in Vec::from_iter(self.sessions().filter(waits).map(|session| session.conn)) {
             self.kill_client(conn, false);
         }
+        self.shared.replicas.set_closed_writers(self.id, true);
     }
 
     /// Closes the sessions of a link to the group's source, unless the node follows that.

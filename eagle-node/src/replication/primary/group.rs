@@ -41,10 +41,6 @@ use crate::{
 /// How long writes wait for a replica before they are refused. One that has just lost its link, or
 /// has just joined an empty group, is back by then.
 const REPLICA_WAIT_MS: u64 = 2_000;
-/// How long the cores then have to close the clients of those writes, before nothing waits any
-/// more. Otherwise a transaction could keep its locks, and so prevent the snapshot that a replica
-/// needs.
-const CLOSE_WAIT_MS: u64 = 1_000;
 
 /// The replication thread's view of this node's group.
 #[derive(Debug)]
@@ -340,8 +336,11 @@ impl ReplicationSource {
             }
             (self.wake_cores)(None);
         }
-        replicas > 1
-            && alone_since_ms.is_none_or(|ms| now_ms < ms + REPLICA_WAIT_MS + CLOSE_WAIT_MS)
+        // Otherwise a transaction would keep its locks, and so prevent the snapshot that a replica
+        // needs.
+        let is_abandoned =
+            state == CopyState::Refusing && self.shared.replicas.has_closed_all_writers();
+        replicas > 1 && !is_abandoned
     }
 
     /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.

@@ -156,6 +156,8 @@ pub struct ReplicaRegistry {
     in_sync_count: AtomicUsize,
     /// A [`CopyState`].
     copy_state: AtomicU8,
+    /// For each core: it refuses writes, and has closed the clients that awaited a replica.
+    has_closed_writers: Box<[AtomicBool]>,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
     pub full_syncs: AtomicU64,
@@ -207,6 +209,7 @@ impl Default for ReplicaRegistry {
             synced_batch: Box::default(),
             in_sync_count: AtomicUsize::default(),
             copy_state: AtomicU8::default(),
+            has_closed_writers: Box::default(),
             list: RcuCell::new(Arc::default()),
             full_syncs: AtomicU64::default(),
             partial_resyncs: AtomicU64::default(),
@@ -231,7 +234,8 @@ impl ReplicaRegistry {
     #[must_use]
     pub fn new(cores: u16) -> Self {
         let zeros = || (0..cores).map(|_| AtomicU64::new(0)).collect();
-        Self { acked_batch: zeros(), synced_batch: zeros(), ..Self::default() }
+        let has_closed_writers = (0..cores).map(|_| AtomicBool::new(false)).collect();
+        Self { acked_batch: zeros(), synced_batch: zeros(), has_closed_writers, ..Self::default() }
     }
 
     /// The generation in which replies started to wait for in-sync replicas; 0 if they do not wait.
@@ -298,6 +302,18 @@ impl ReplicaRegistry {
             self.copy_state.store(state as u8, Ordering::Release);
         }
         has_changed
+    }
+
+    /// Whether no client can get a reply to a write, because all cores refuse new ones, and have
+    /// closed the clients of the others.
+    pub(crate) fn has_closed_all_writers(&self) -> bool {
+        self.has_closed_writers.iter().all(|core| core.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn set_closed_writers(&self, core: CoreId, has_closed: bool) {
+        if let Some(flag) = self.has_closed_writers.get(core.index()) {
+            flag.store(has_closed, Ordering::SeqCst);
+        }
     }
 
     /// How many replicas are in sync, if the node is the primary of a group.

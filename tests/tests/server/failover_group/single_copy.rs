@@ -1,7 +1,7 @@
 //! What the primary of a group does while only its own disk would have a write.
 
 use super::fixture::{LONG_TIMEOUT, TestGroup};
-use crate::group_network::words;
+use crate::group_network::{show, words};
 
 #[test]
 fn a_group_of_three_refuses_writes_without_a_replica() {
@@ -11,10 +11,15 @@ fn a_group_of_three_refuses_writes_without_a_replica() {
         assert_eq!(group.call(node, "CONFIG SET pool-size-max 1mb"), "OK");
     }
     let value = "v".repeat(100_000);
+    let mut replies = Vec::new();
     let refusal = group.wait_for("a refusal", || {
-        let reply = group.call(0, &format!("SET key:{} {value}", fastrand::u32(..)));
-        reply.starts_with("NOREPLICAS").then_some(reply)
+        // A client that has blocked since gets no reply to its write either.
+        let (mut client, key) = (group.connect(0), format!("key:{}", replies.len()));
+        client.send(&[["SET", &key, &value], ["BLPOP", "none", "0"]]);
+        replies.push(client.reply().map(|reply| show(&reply)));
+        replies.pop_if(|it| it.as_ref().is_some_and(|it| it.starts_with("NOREPLICAS")))?
     });
+    assert_eq!(replies.last(), Some(&None), "the last write has waited in vain");
     assert!(refusal.contains("single-copy-writes yes"), "{refusal}");
     // Neither reads nor the snapshot for a replica may wait for the last writes.
     assert!(group.call(0, "DBSIZE").parse::<u32>().is_ok());
