@@ -65,7 +65,7 @@ tests:
           - exp_labels: {severity: "critical", state: "not_serving", instance: "a:9121"}
             exp_annotations:
               summary: "a:9121 runs and does not serve its keys"
-              action: "GET /ready says why: the cluster is down, or a shard is stuck."
+              action: "GET /ready says why: the cluster is down, a shard is stuck, or a replica has no link."
   - name: EagleCoreSilent
     interval: 1m
     input_series:
@@ -149,7 +149,7 @@ tests:
           - exp_labels: {severity: "critical", state: "refusing_writes", instance: "a:9121"}
             exp_annotations:
               summary: "a:9121 refuses writes"
-              action: "GET /ready says why: a failed pool, no space, or maxmemory with nothing to evict."
+              action: "GET /ready says why: a failed or hung disk, no space or memory, too few replicas, a busy script or a pause."
   - name: EagleDamageFound
     interval: 1m
     input_series:
@@ -756,3 +756,67 @@ tests:
             exp_annotations:
               summary: "Primaries of eagledb without a replica in sync: 1"
               action: "The status page of any node names them. Start their replicas, or add some."
+  - name: EagleNotReadyLong
+    interval: 1m
+    input_series:
+      - series: 'eagle_state{state="syncing",instance="a:9121"}'
+        values: '1x40'
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: EagleNotReadyLong
+        exp_alerts: []
+      - eval_time: 16m
+        alertname: EagleNotReadyLong
+        exp_alerts:
+          - exp_labels: {severity: "warning", state: "syncing", instance: "a:9121"}
+            exp_annotations:
+              summary: "a:9121 has not become ready in 15 minutes"
+              action: "GET /ready says what it lacks. Do not stop another node of its group before."
+  - name: EagleCrashed
+    interval: 1m
+    input_series:
+      - series: 'eagle_condition{condition="crashed",instance="a:9121"}'
+        values: '0 0 1x20'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: EagleCrashed
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: EagleCrashed
+        exp_alerts:
+          - exp_labels: {severity: "warning", condition: "crashed", instance: "a:9121"}
+            exp_annotations:
+              summary: "a:9121 has crashed or was killed, and runs again"
+              action: "Read the end of the previous log. If it has no crash report, look for the OOM killer in dmesg."
+  - name: EagleKeysDamaged
+    interval: 1m
+    input_series:
+      - series: 'eagle_condition{condition="keys_damaged",instance="a:9121"}'
+        values: '0 0 1x20'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: EagleKeysDamaged
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: EagleKeysDamaged
+        exp_alerts:
+          - exp_labels: {severity: "critical", condition: "keys_damaged", instance: "a:9121"}
+            exp_annotations:
+              summary: "Reads of some keys of a:9121 get IOERR"
+              action: "The status page names the keys. Check the disk, then write them again or restore them."
+  - name: EagleDropsClients
+    interval: 1m
+    input_series:
+      - series: 'eagle_condition{condition="clients_dropped",instance="a:9121"}'
+        values: '0 0 1x20'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: EagleDropsClients
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: EagleDropsClients
+        exp_alerts:
+          - exp_labels: {severity: "warning", condition: "clients_dropped", instance: "a:9121"}
+            exp_annotations:
+              summary: "a:9121 has refused or closed clients at a limit"
+              action: "INFO stats has rejected_connections, evicted_clients and client_output_buffer_limit_disconnections. The log names the closed clients."

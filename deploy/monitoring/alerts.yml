@@ -31,7 +31,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} runs and does not serve its keys"
-          action: "GET /ready says why: the cluster is down, or a shard is stuck."
+          action: "GET /ready says why: the cluster is down, a shard is stuck, or a replica has no link."
+      - alert: EagleNotReadyLong
+        expr: eagle_state{state=~"syncing|joining"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not become ready in 15 minutes"
+          action: "GET /ready says what it lacks. Do not stop another node of its group before."
       - alert: EagleCoreSilent
         expr: eagle_core_figures_age_seconds > 10
         for: 30s
@@ -39,6 +46,12 @@ groups:
         annotations:
           summary: "Shard {{ $labels.core }} of {{ $labels.instance }} has not responded for {{ $value | humanizeDuration }}"
           action: "Its thread is stuck. After a minute /live fails and the watchdog restarts the node. Keep the core dump."
+      - alert: EagleCrashed
+        expr: eagle_condition{condition="crashed"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has crashed or was killed, and runs again"
+          action: "Read the end of the previous log. If it has no crash report, look for the OOM killer in dmesg."
       - alert: EagleRestarted
         expr: changes(redis_start_time_seconds[15m]) > 1
         labels: {severity: warning}
@@ -67,13 +80,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses writes"
-          action: "GET /ready says why: a failed pool, no space, or maxmemory with nothing to evict."
+          action: "GET /ready says why: a failed or hung disk, no space or memory, too few replicas, a busy script or a pause."
       - alert: EagleDamageFound
         expr: eagle_scrub_damaged_total > 0 # Since the start: a repair does not remove its cause.
         labels: {severity: critical}
         annotations:
           summary: "Records of shard {{ $labels.shard }} of {{ $labels.instance }} are damaged in memory or on the medium"
           action: "The log has their places. Save what can be read, check the memory (EDAC, mcelog) and the disk, then eagle-node check."
+      - alert: EagleKeysDamaged
+        expr: eagle_condition{condition="keys_damaged"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Reads of some keys of {{ $labels.instance }} get IOERR"
+          action: "The status page names the keys. Check the disk, then write them again or restore them."
       - alert: EagleStartedOverDamage
         expr: eagle_recovery_damaged_places > 0 or eagle_recovery_lost_keys > 0
         labels: {severity: warning}
@@ -164,6 +183,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} turns clients away: maxclients is reached"
           action: "CLIENT LIST shows who; raise maxclients (LimitNOFILE)."
+      - alert: EagleDropsClients
+        expr: eagle_condition{condition="clients_dropped"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has refused or closed clients at a limit"
+          action: "INFO stats has rejected_connections, evicted_clients and client_output_buffer_limit_disconnections. The log names the closed clients."
       - alert: EagleCoreSaturated
         expr: rate(eagle_core_busy_seconds_total[5m]) > 0.95
         for: 10m

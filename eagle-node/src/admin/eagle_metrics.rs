@@ -4,7 +4,7 @@
 //! A *pool* is the file that holds a shard's log. A *commit* closes a batch of changes, to be
 //! persisted. A *turn* is one iteration of a core's event loop.
 
-use super::{AdminAccess, AdminView, exposition::MetricsWriter, state};
+use super::{AdminAccess, AdminView, conditions, exposition::MetricsWriter, state};
 use crate::{
     command::info::stats::{CORE_STATS, LINK_STATS, MetricScope},
     core::metrics::stats::StatsSnapshot,
@@ -122,6 +122,13 @@ fn write_node_metrics(view: &AdminView, total: &StatsSnapshot, exposition: &mut 
         exposition.gauges("eagle_state", "1 for the node's current state, 0 for the others.");
     for candidate in state::ReadinessState::ALL {
         states.add(&[("state", candidate.name())], f64::from(u8::from(candidate == state)));
+    }
+    let found = conditions::current(view, AdminAccess::NoLogin);
+    let help = "1 while the node has a failure or risk that Troubleshooting lists.";
+    let mut gauges = exposition.gauges("eagle_condition", help);
+    for row in &conditions::CONDITIONS {
+        let is_found = found.iter().any(|(it, _)| it.name == row.name);
+        gauges.add(&[("condition", row.name)], f64::from(u8::from(is_found)));
     }
     let mode = [("mode", total.pool_mode)];
     exposition

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use eagle_shard::compact_sort::CompactSort;
 use serde_json::{Map, Value, json};
 
-use super::{AdminAccess, AdminView, CoreView, backups, cluster, replicas, state};
+use super::{AdminAccess, AdminView, CoreView, backups, cluster, conditions, replicas, state};
 use crate::{
     REDIS_VERSION,
     command::info::stats::CORE_STATS,
@@ -28,9 +28,12 @@ use crate::{
 /// Builds the full status.
 pub(super) fn health(view: Option<&AdminView>, access: AdminAccess) -> Value {
     let (state, reasons) = state::state(view, access);
+    let found = view.into_iter().flat_map(|view| conditions::current(view, access));
+    let found = found.map(|(it, reason)| json!({ "name": it.name, "reason": reason }));
     let mut health = json!({
         "state": state.name(),
         "reasons": reasons,
+        "conditions": Vec::from_iter(found),
         "access": access.name(),
         "access_reason": access.refusal().map(|(_, reason)| reason),
         "version": crate::VERSION,

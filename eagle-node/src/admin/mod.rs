@@ -14,6 +14,7 @@
 //!  GET /live      200 unless a core has been unresponsive for a minute       state
 //! ```
 //!
+//! The probes follow from one table of failures and risks (`conditions`).
 //! Names of keys and clients need a login (`access`), and the rest is public.
 //!
 //! This module does no I/O: it maps a path and an [`AdminView`] to an [`AdminResponse`]. Sockets,
@@ -25,6 +26,7 @@ mod access;
 mod advice;
 mod backups;
 mod cluster;
+mod conditions;
 mod eagle_metrics;
 mod exposition;
 mod health;
@@ -41,6 +43,7 @@ use crate::origin::TurnTime;
 
 pub(crate) use access::AdminAccess;
 pub use advice::ShardCountAdvisor;
+pub use conditions::{CONDITIONS, Condition, ConditionHistory};
 pub use history::{MetricsHistory, SAMPLE_INTERVAL};
 pub use view::{AdminView, CoreView};
 
@@ -385,6 +388,37 @@ mod tests {
         );
         view.shared.budget.replace(part, CoreUsage { can_free: true, ..part });
         assert_eq!(status("/ready", &view), 200);
+    }
+
+    #[test]
+    fn the_first_condition_decides_the_state_and_health_lists_all() {
+        // A slow sync is no failure yet. A crash leaves the node ready, and is shown for a while.
+        let seen = |view: &AdminView| {
+            let health = health::health(Some(view), AdminAccess::FULL);
+            let all = health["conditions"].as_array().expect("a list").iter();
+            let names = Vec::from_iter(all.map(|it| it["name"].as_str().expect("a text")));
+            (["/ready", "/serving"].map(|path| status(path, view)), names.join(" "))
+        };
+        let mut view = test_view(2);
+        view.shared.status.record_crash();
+        view.cores[1].metrics.as_mut().expect("it has reported").disk_wait_us = 1_000_000;
+        assert_eq!(seen(&view), ([200, 200], "crashed".into()));
+        view.now.mono_us += 3_600_000_000;
+        view.cores[1].metrics.as_mut().expect("it has reported").disk_wait_us = 6_000_000;
+        assert_eq!(seen(&view), ([503, 200], "disk_hung".into()));
+        let core = view.cores[1].metrics.as_mut().expect("it has reported");
+        (core.disk_wait_us, core.paused, core.stats.evicted_clients) = (0, Some(("all", 9)), 1);
+        core.has_client_pause = true;
+        view.record_sample();
+        assert_eq!(seen(&view), ([503, 200], "paused clients_dropped".into()));
+        let mut view = test_view(1);
+        let mut config = Config::default();
+        config.replica.primary = "primary 6379".into();
+        view.config = Arc::new(config.clone());
+        assert_eq!(seen(&view), ([503, 503], "replica_empty link_down".into()));
+        config.replica.serves_stale = false;
+        view.config = Arc::new(config);
+        assert!(seen(&view).1.starts_with("replica_refuses_reads"));
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub(super) fn needs_replica(view: &AdminView, topology: &Topology, group: &Repli
 }
 
 /// One reason for each primary that this node knows to have no in-sync replica.
-fn degraded_reasons(view: &AdminView) -> Vec<String> {
+pub(super) fn degraded_reasons(view: &AdminView) -> Vec<String> {
     let Some(cluster) = view.shared.cluster.view() else { return Vec::new() };
     let topology = &cluster.topology;
     let is_degraded = |group: &&ReplicaGroup| {

@@ -5,7 +5,12 @@ use std::{
     time::Duration,
 };
 
-use super::{AdminAccess, advice::ShardCountAdvisor, history::MetricsHistory};
+use super::{
+    AdminAccess,
+    advice::ShardCountAdvisor,
+    conditions::{self, ConditionHistory},
+    history::MetricsHistory,
+};
 use crate::{
     config::Config, core::metrics::stats::StatsSnapshot, origin::TurnTime, shared::SharedState,
 };
@@ -29,6 +34,8 @@ pub struct AdminView {
     pub history: MetricsHistory,
     /// Advice on the shard count.
     pub advice: ShardCountAdvisor,
+    /// What earlier samples have found.
+    pub conditions: ConditionHistory,
     /// How often the cores were polled.
     pub poll_count: u64,
     /// How long the last poll of the cores took.
@@ -62,14 +69,16 @@ impl AdminView {
             now,
             history: MetricsHistory::default(),
             advice: ShardCountAdvisor::default(),
+            conditions: ConditionHistory::default(),
             poll_count: 0,
             poll_duration,
         }
     }
 
-    /// Takes a sample for the history and the shard count advice. Call it once per
+    /// Takes a sample for the history, the conditions and the shard count advice. Call it once per
     /// [`super::SAMPLE_INTERVAL`].
     pub fn record_sample(&mut self) {
+        conditions::record_sample(self);
         let rss_bytes = self.shared.rss_bytes.load(Ordering::Relaxed);
         self.history.record_sample(self.now, &self.cores, rss_bytes);
         if self.advice.record_sample(self.now.mono_us, &self.cores)

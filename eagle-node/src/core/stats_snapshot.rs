@@ -13,6 +13,7 @@ use eagle_shard::{call::DbId, shard::Shard};
 use crate::{
     core::{
         Core,
+        blocked::pause_state::PausePurpose,
         metrics::{
             slowlog::CommandLogKind,
             stats::{DatabaseStats, RecoveryStats, StatsDetail, StatsSnapshot},
@@ -54,6 +55,7 @@ impl Core {
             query_bytes_max: largest.query,
             unsent_bytes_max: largest.unsent,
             paused: self.ongoing.pause.status(now),
+            has_client_pause: self.ongoing.pause.is_for(PausePurpose::Client),
             requests_in_flight: self.requests_in_flight(),
             storage: storage.clone(),
             syncs_in_flight,
@@ -69,6 +71,7 @@ impl Core {
             pool_bytes: self.shard().pool_file_bytes(),
             pool_allocated_bytes: pool_file.map_or(0, PoolFile::allocated_bytes),
             has_storage_failed: self.engine.has_storage_failed(),
+            disk_wait_us: self.engine.disk_wait_us(now),
             lacks_storage_space: self.engine.lacks_storage_space(),
             lacks_memory: self.shard().free_memory_bytes() < 0
                 || self.shard().rejects_writes_for_index(),

@@ -61,6 +61,7 @@ impl StatusRecorder {
         let events = &shared.status.events;
         saved.iter().for_each(|event| events.record(event.kind, event.unix_ms, &event.text));
         if has_crashed {
+            shared.status.record_crash();
             tracing::warn!(
                 "The last stop was unclean: the server failed, was killed or lost power, or this \
                  folder was copied while it ran"

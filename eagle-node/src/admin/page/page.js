@@ -77,15 +77,14 @@ function show(h) {
 
 function showState(h) {
   const state = $("state"), box = $("facts");
-  const degraded = [...h.degraded || []];
+  const degraded = h.conditions.map(one => one.reason).filter(one => !h.reasons.includes(one));
   for (const { db, key } of (h.damaged_keys ?? []).slice(0, 5)) {
     degraded.push(`${key ?? "a key"} in database ${db} is damaged`);
   }
   const badge = h.state === "ready" && degraded.length ? "degraded" : h.state;
   state.textContent = badge.replace("_", " ");
   state.className = "state " + badge;
-  const failed = ["snapshot", "backup"].filter(name => h[name]?.error);
-  text("reasons", list(...h.reasons, ...degraded, ...failed.map(name => `the ${name} has failed`)));
+  text("reasons", list(...h.reasons, ...degraded));
   text("advice", h.advice || "");
   document.title = "EagleDB " + (h.port ? ":" + h.port + " " : "") + state.textContent;
   const facts = [["version", h.version], ["Redis version", h.redis_version], ["pid", h.pid]];

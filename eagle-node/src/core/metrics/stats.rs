@@ -432,6 +432,8 @@ pub struct StatsSnapshot {
     /// Which commands are paused by `CLIENT PAUSE` or `DEBUG SLEEP`, if any, and for how many
     /// milliseconds: `write` or `all`.
     pub paused: Option<(&'static str, u64)>,
+    /// That pause is one of `CLIENT PAUSE`, and not the server's own.
+    pub has_client_pause: bool,
     /// Requests to other cores that have no response yet.
     pub requests_in_flight: u64,
     /// The counters of its storage.
@@ -463,6 +465,8 @@ pub struct StatsSnapshot {
     pub pool_allocated_bytes: u64,
     /// A write or sync of its pool has failed.
     pub has_storage_failed: bool,
+    /// For how long clients have waited for a write or sync that is in flight, in microseconds.
+    pub disk_wait_us: u64,
     /// Its pool could not grow at the last attempt.
     pub lacks_storage_space: bool,
     /// The memory limit is exceeded, from its writers' point of view.
@@ -562,6 +566,7 @@ impl StatsSnapshot {
         self.query_bytes_max = self.query_bytes_max.max(other.query_bytes_max);
         self.unsent_bytes_max = self.unsent_bytes_max.max(other.unsent_bytes_max);
         self.paused = self.paused.or(other.paused);
+        self.has_client_pause |= other.has_client_pause;
         self.storage.add(&other.storage);
         // With mixed media, the weaker one counts.
         if other.pool_mode == "file" {
@@ -573,6 +578,7 @@ impl StatsSnapshot {
         self.owes_checkpoint |= other.owes_checkpoint;
         self.availability = self.availability.min(other.availability);
         self.has_storage_failed |= other.has_storage_failed;
+        self.disk_wait_us = self.disk_wait_us.max(other.disk_wait_us);
         self.lacks_storage_space |= other.lacks_storage_space;
         self.lacks_memory |= other.lacks_memory;
         self.recovery.add(other.recovery);

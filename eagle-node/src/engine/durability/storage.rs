@@ -689,23 +689,28 @@ impl ShardEngine {
         self.storage.lacks_disk_space() || self.is_durable && self.shard.is_log_full()
     }
 
-    /// The fault that prevents storage from accepting writes, if any.
-    pub(crate) fn storage_fault(&self, now: TurnTime) -> Option<ServiceFault> {
+    /// The age of the oldest write or sync in flight while clients wait for the disk, or else 0.
+    pub(crate) fn disk_wait_us(&self, now: TurnTime) -> u64 {
         let storage = &self.storage;
         let start_times = [
             storage.writing.as_ref().map(|writing| writing.start_us),
             storage.syncing.as_ref().map(|syncing| syncing.start_us),
         ];
-        let is_overdue =
-            start_times.into_iter().flatten().any(|us| now.mono_us >= us + HUNG_AFTER_US);
         let is_awaited = !self.gate.can_commit()
             || storage.sync_wanted_to > self.gate.storage_watermarks().synced
             || self.shard.has_writers_awaiting_space();
+        let oldest_us = start_times.into_iter().flatten().min().filter(|_| is_awaited);
+        oldest_us.map_or(0, |us| now.mono_us.saturating_sub(us))
+    }
+
+    /// The fault that prevents storage from accepting writes, if any.
+    pub(crate) fn storage_fault(&self, now: TurnTime) -> Option<ServiceFault> {
+        let storage = &self.storage;
         if self.gate.has_failed() || storage.has_unlinked_pool {
             Some(ServiceFault::DiskFailed)
         } else if storage.cannot_grow || storage.is_disk_full {
             Some(ServiceFault::DiskFull)
-        } else if is_overdue && is_awaited {
+        } else if self.disk_wait_us(now) >= HUNG_AFTER_US {
             Some(ServiceFault::DiskHung)
         } else {
             self.lacks_storage_space().then_some(ServiceFault::PoolLimit)

@@ -10,7 +10,7 @@ pub(crate) mod oversized;
 
 use std::{
     convert::Infallible,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use serde::Serialize;
@@ -43,6 +43,7 @@ pub(crate) struct OperatorStatus {
     /// The reason for the last failure of a snapshot.
     pub(crate) snapshot_error: RcuCell<String>,
     certificate_expiries: [AtomicU64; 3],
+    follows_crash: AtomicBool,
 }
 
 impl Default for OperatorStatus {
@@ -52,11 +53,21 @@ impl Default for OperatorStatus {
             disk: RcuCell::new(DiskStatus::default()),
             snapshot_error: RcuCell::new(String::new()),
             certificate_expiries: Default::default(),
+            follows_crash: AtomicBool::new(false),
         }
     }
 }
 
 impl OperatorStatus {
+    /// Whether the previous process on this data folder has ended without a shutdown.
+    pub(crate) fn follows_crash(&self) -> bool {
+        self.follows_crash.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_crash(&self) {
+        self.follows_crash.store(true, Ordering::Relaxed);
+    }
+
     /// When each kind of TLS certificate expires, in Unix seconds. 0 if none is in use.
     pub(crate) fn certificate_expiries(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let times = self.certificate_expiries.iter().map(|time| time.load(Ordering::Relaxed));

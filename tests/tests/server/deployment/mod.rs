@@ -230,6 +230,18 @@ fn dashboard_and_alerts_use_existing_metrics() {
 }
 
 #[test]
+fn each_condition_has_an_alert_and_a_remedy() {
+    // The row in the manual names the alert too.
+    let alerts = read_deploy_file("monitoring/alerts.yml");
+    let manual = read_deploy_file("manual/troubleshooting.md");
+    for eagle_node::admin::Condition { name, alert, .. } in &eagle_node::admin::CONDITIONS {
+        assert!(alerts.contains(&format!("- alert: {alert}\n")), "{name} lacks {alert}");
+        let row = manual.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
+        assert!(row.is_some_and(|row| row.contains(alert)), "the manual lacks {name} or {alert}");
+    }
+}
+
+#[test]
 #[ignore = "needs Prometheus"]
 fn alerts_fire_when_they_should() {
     // promtool replays series for each kind of problem, before and after the alert's delay. Every
