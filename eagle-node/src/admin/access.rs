@@ -148,6 +148,9 @@ impl AdminAccess {
             total.damaged_keys.iter_mut().for_each(|key| key.name = None);
             total.stats.merge_custom_error_codes();
         }
+        if !self.shows_clients() {
+            total.traffic.remove_names();
+        }
         if self != Self::FULL {
             total.indexes.iter_mut().for_each(|index| index.name.clear());
         }

@@ -310,7 +310,8 @@ fn script_busy(view: &AdminView, _: AdminAccess) -> Option<String> {
 }
 
 fn paused(view: &AdminView, _: AdminAccess) -> Option<String> {
-    let (actions, ms) = reports(view).find_map(|(_, it)| it.paused.filter(|_| it.has_client_pause))?;
+    let (actions, ms) =
+        reports(view).find_map(|(_, it)| it.paused.filter(|_| it.has_client_pause))?;
     let seconds = ms.div_ceil(1000);
     Some(format!("{actions} commands are paused for another {seconds} s. Send CLIENT UNPAUSE"))
 }

@@ -14,7 +14,9 @@ use std::sync::atomic::Ordering;
 use eagle_shard::compact_sort::CompactSort;
 use serde_json::{Map, Value, json};
 
-use super::{AdminAccess, AdminView, CoreView, backups, cluster, conditions, replicas, state};
+use super::{
+    AdminAccess, AdminView, CoreView, backups, cluster, conditions, replicas, state, traffic,
+};
 use crate::{
     REDIS_VERSION,
     command::info::stats::CORE_STATS,
@@ -52,6 +54,7 @@ pub(super) fn health(view: Option<&AdminView>, access: AdminAccess) -> Value {
         if let Some(total) = view.total_metrics(access) {
             append(&mut health, data_json(view, &total));
             append(&mut health, indexes_json(view, &total));
+            append(&mut health, traffic::health(&total.traffic));
         }
     }
     health

@@ -80,6 +80,8 @@ pub(super) fn keys(view: Option<&AdminView>) -> Value {
         "slowest": slow.iter().take(LIST_LEN_MAX).map(|entry| json!({
             "command": command_text(&entry.args),
             "us": entry.amount,
+            "client": entry.client,
+            "client_name": truncated_text(&entry.name),
             "unix_s": entry.unix_s,
         })).collect::<Vec<_>>(),
     })

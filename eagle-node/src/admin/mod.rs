@@ -35,6 +35,7 @@ mod keys;
 mod redis_metrics;
 mod replicas;
 mod state;
+mod traffic;
 mod view;
 
 use bytes::Bytes;
@@ -224,6 +225,7 @@ fn metrics(view: Option<&AdminView>, access: AdminAccess) -> AdminResponse {
         expiries.add(&[("certificate", kind)], unix_s as f64);
     }
     replicas::write(view, &mut exposition);
+    traffic::write(&total.traffic, &mut exposition);
     redis_metrics::write(view, total, &mut exposition);
     AdminResponse::new(200, exposition::CONTENT_TYPE, exposition.into_text())
 }

@@ -164,7 +164,7 @@ fn resetstat_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome
 }
 
 fn resetstat_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.stats_mut().reset();
+    core.reset_stats();
     core.shard_mut().stats = ShardStats::default();
     CoreReport { core: core.id(), payload: ReportPayload::Done }
 }

@@ -21,7 +21,13 @@ use super::{
 };
 use crate::{
     acl::log::DenialReason,
-    core::{connection::Session, metrics::stats::StatsDetail},
+    core::{
+        connection::Session,
+        metrics::{
+            stats::StatsDetail,
+            traffic::{COUNTERS, TrafficKind},
+        },
+    },
     release::FeatureVersion,
     shared::replication::replicas::ReplicaStatus,
     table::all_rows,
@@ -52,6 +58,8 @@ pub(super) const SECTIONS: &[InfoSection] = &[
         write: Metrics(StatsDetail::Basic, errorstats) },
     InfoSection { name: "latencystats", title: "Latencystats", is_default: false,
         write: Metrics(StatsDetail::Latencies, latencystats) },
+    InfoSection { name: "traffic", title: "Traffic", is_default: false,
+        write: Metrics(StatsDetail::Counters, traffic) },
     InfoSection { name: "cluster", title: "Cluster", is_default: true,
         write: Shared(cluster) },
     InfoSection { name: "keyspace", title: "Keyspace", is_default: true,
@@ -705,6 +713,19 @@ fn commandstats(node: &InfoContext<'_>, text: &mut String) {
 fn errorstats(node: &InfoContext<'_>, text: &mut String) {
     for (code, count) in node.metrics.errors() {
         let _ = write!(text, "errorstat_{code}:count={count}\r\n");
+    }
+}
+
+fn traffic(node: &InfoContext<'_>, text: &mut String) {
+    for kind in TrafficKind::ALL {
+        for (nth, (client, traffic)) in node.metrics.traffic.report(kind).iter().enumerate() {
+            // Parsers split the line at these characters.
+            let client =
+                client.replace(|it: char| !it.is_ascii_graphic() || ",=".contains(it), "_");
+            let counts = COUNTERS.iter().zip(traffic.counts).map(|(it, n)| format!(",{it}={n}"));
+            let value = format_args!("client={client}{}", String::from_iter(counts));
+            write_field(text, &format!("traffic_{}{nth}", kind.name()), value);
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::{
         metrics::{
             slowlog::CommandLogKind,
             stats::{DatabaseStats, RecoveryStats, StatsDetail, StatsSnapshot},
+            traffic::TrafficTable,
         },
         rpc::report::{CoreReport, ReportPayload},
     },
@@ -90,10 +91,20 @@ impl Core {
                 .next()
                 .map(|slow| (slow.id, slow.amount)),
             key_stats: self.metrics.key_stats(now),
+            traffic: match detail >= StatsDetail::Counters {
+                true => self.metrics.traffic.clone(),
+                false => TrafficTable::default(),
+            },
             scripts: self.ongoing.scripts.stats(),
             latency_events: latency_events::LatencyEvent::ALL
                 .map(|event| self.engine.latency_events.series_of(event)?.samples.back().copied()),
         }
+    }
+
+    /// `CONFIG RESETSTAT`.
+    pub(crate) fn reset_stats(&mut self) {
+        self.metrics.stats.reset();
+        self.metrics.traffic = TrafficTable::default();
     }
 
     fn pool_mode(&self) -> &'static str {

@@ -4,6 +4,7 @@
 mod live_target;
 mod replay;
 mod restore;
+mod undo;
 
 use std::{
     cell::Cell,
@@ -12,7 +13,11 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use eagle_shard::{compact_sort::CompactSort, rdb::snapshot::RdbItem};
+use eagle_shard::{
+    compact_sort::CompactSort,
+    glob::{self, MatchCase},
+    rdb::snapshot::RdbItem,
+};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
@@ -20,7 +25,7 @@ use self::restore::RestoreArgs;
 use super::{ToolError, ToolResult, print_diagnostic};
 use crate::{
     backup::{
-        catalog::{BackupCatalog, RestoreTarget},
+        catalog::{BackupCatalog, RestoreTarget, StoredTimeline},
         claim,
         cluster::plan_group,
         error::BackupError,
@@ -57,14 +62,14 @@ pub(super) enum BackupAction {
         #[arg(long)]
         json: bool,
     },
-    /// Prints each write with this command name or key: POSITION TIME DATABASE COMMAND.
+    /// Prints each write with this command name, key or pattern: POSITION TIME DATABASE COMMAND.
     Find {
         #[command(flatten)]
         source: SourceArgs,
-        /// A command name or a key.
+        /// A command name, a key, or a glob pattern of keys.
         name: String,
-        /// Searches only from this time on.
-        #[arg(long, value_name = "TIME", value_parser = time_argument)]
+        /// Searches only from this time on, or in so much of the past, such as 10m.
+        #[arg(long, value_name = "TIME|DURATION", value_parser = since_argument)]
         since: Option<u64>,
     },
     /// Reads all objects, and checks that none is damaged or missing.
@@ -207,10 +212,13 @@ fn find(
     terminal: &ToolOutput,
 ) -> Result<(), BackupError> {
     let mut has_match = false;
-    scan_writes(reader, catalog, since_ms, terminal, |unix_ms, write| {
+    let matches = |key: &[u8]| {
+        key == name.as_bytes() || glob::matches(name.as_bytes(), key, MatchCase::Sensitive)
+    };
+    let timelines = Vec::from_iter(&catalog.timelines);
+    scan_writes(reader, catalog, &timelines, since_ms, terminal, |unix_ms, write| {
         let is_match = write.has_name(name)
-            || iter_args(write.request).any(|arg| arg == name.as_bytes())
-                && write.keys().contains(&name.as_bytes());
+            || iter_args(write.request).any(matches) && write.keys().into_iter().any(matches);
         has_match |= is_match;
         if is_match { terminal.print(&describe_write(unix_ms, write)) } else { Ok(()) }
     })?;
@@ -253,7 +261,7 @@ fn verify(
         catalog.timelines.iter().flat_map(|of| &of.snapshots).copied().collect();
     terminal.expect(snapshots.iter().map(|snapshot| snapshot.bytes).sum());
     let (mut writes, mut keys) = (0_u64, 0_u64);
-    scan_writes(reader, catalog, 0, terminal, |_, _| {
+    scan_writes(reader, catalog, &Vec::from_iter(&catalog.timelines), 0, terminal, |_, _| {
         writes += 1;
         Ok(())
     })?;
@@ -275,10 +283,11 @@ fn verify(
     Ok(())
 }
 
-/// Calls `visit` with each write from a time on. Reports any damage, and continues.
+/// Calls `visit` with each write of these timelines from a time on. Reports any damage, and continues.
 fn scan_writes(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,
+    timelines: &[&StoredTimeline],
     since_ms: u64,
     terminal: &ToolOutput,
     mut visit: impl FnMut(u64, &RecordedWrite<'_>) -> io::Result<()>,
@@ -287,7 +296,7 @@ fn scan_writes(
         terminal.report_damage(Err(BackupError::NotCovered(problem)))?;
     }
     let mut segments: Vec<_> =
-        catalog.timelines.iter().flat_map(|it| catalog.needed_segments(it, since_ms)).collect();
+        timelines.iter().flat_map(|it| catalog.needed_segments(it, since_ms)).collect();
     for span in &mut segments {
         terminal.expect(reader.store.narrow_span(span, &(since_ms..=u64::MAX))?.0);
     }
@@ -320,6 +329,15 @@ fn quote_argument(arg: &[u8]) -> String {
 
 fn time_argument(text: &str) -> Result<u64, &'static str> {
     parse_time_ms(text).ok_or(TIME_SYNTAX)
+}
+
+/// A number without a unit can only be a Unix time.
+fn since_argument(text: &str) -> Result<u64, &'static str> {
+    let ago_s = parse_duration_s(text).filter(|_| text.ends_with(char::is_alphabetic));
+    ago_s.map_or_else(
+        || time_argument(text),
+        |s| Ok(unix_ms().saturating_sub(s.saturating_mul(1000))),
+    )
 }
 
 fn duration_argument(text: &str) -> Result<Duration, &'static str> {

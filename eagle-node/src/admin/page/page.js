@@ -1,6 +1,6 @@
 /* The status page: polls the node, and renders the responses. */
 const EVERY_MS = 1000, HISTORY_EVERY = 2, TIMEOUT_MS = 5000, WINDOW = 10, UNRESPONSIVE_MS = 1000;
-const COMMANDS_MAX = 16, DATABASES_MAX = 8, ERRORS_MAX = 6, FREE_SHARE_MIN = .1;
+const COMMANDS_MAX = 16, DATABASES_MAX = 8, ERRORS_MAX = 6, CLIENTS_MAX = 3, FREE_SHARE_MIN = .1;
 /* A healthy server sends these too, and clients retry by themselves. */
 const ROUTINE_ERRORS = ["LOADING", "MOVED", "ASK", "TRYAGAIN", "NOSCRIPT"];
 const $ = id => document.getElementById(id);
@@ -69,6 +69,7 @@ function show(h) {
   showBackups(h);
   showEvents(h.events);
   showCores(h.cores);
+  showTraffic(h, samples[0]);
   showIndexes(h.indexes, h.index_count);
   showCommands(h.commands);
   showPool(h, h.pool);
@@ -238,6 +239,24 @@ function showCores(cores) {
   ]));
 }
 
+/* The rows are rates between two samples. One that only the newer has is left out. */
+function showTraffic(h, then) {
+  const seconds = Math.max(1, h.uptime_s - then.uptime_s);
+  const rows = Object.entries(h.traffic).flatMap(([kind, all]) => {
+    const before = new Map(then.traffic[kind].map(one => [one.client, one]));
+    const rate = (one, name) => Math.max(0, one[name] - before.get(one.client)[name]) / seconds;
+    const active = all.filter(one => before.has(one.client) && rate(one, "commands"));
+    active.sort((a, b) => rate(b, "commands") - rate(a, "commands"));
+    return active.slice(0, CLIENTS_MAX).map(one => [
+      kind + " " + (one.client || "(others)"), count(rate(one, "commands")),
+      count(rate(one, "connections")), us(rate(one, "usec")), bytes(rate(one, "bytes_in")),
+      bytes(rate(one, "bytes_out")), count(rate(one, "errors")),
+    ]);
+  });
+  const head = ["client", "commands/s", "connections/s", "time/s", "in/s", "out/s", "errors/s"];
+  table("traffic", head, rows);
+}
+
 function showIndexes(indexes, all) {
   $("search").hidden = !indexes.length;
   text("search-sub", all > indexes.length ? "the first " + indexes.length + " of " + all : "");
@@ -274,8 +293,10 @@ function showKeys(k) {
     [one.key, us(one.us), one.percent + " %"]));
   table("large", ["largest key", "type", "memory"], k.largest.map(one =>
     [(one.db ? "db" + one.db + " " : "") + one.key, one.type, bytes(one.bytes)]));
-  table("slow", ["slowest command", "took", "ago"], k.slowest.map(one =>
-    [one.command, us(one.us), span(Math.max(0, Math.round(Date.now() / 1000 - one.unix_s)))]));
+  table("slow", ["slowest command", "client", "took", "ago"], k.slowest.map(one => [
+    one.command, one.client_name || one.client, us(one.us),
+    span(Math.max(0, Math.round(Date.now() / 1000 - one.unix_s))),
+  ]));
 }
 
 function showPool(h, p) {

@@ -24,6 +24,8 @@ const WORDS = {
     + "Repair it, and the server restarts itself. no space: free disk space, or delete keys.",
   "failed": "Calls that ended in an error.",
   "rejected": "Requests rejected before execution: syntax, password, permissions or memory.",
+  "traffic": "The same work of the last seconds, once by user, once by client name and once by "
+    + "address. The names need a login if the server has a password.",
   "search": "The indexes of FT.CREATE, with the documents of this node.",
   "build": "How many of the existing keys the index has read. Searches wait until it is ready.",
   "vectors to link": "Vectors that are not in the HNSW graph yet. Searches compare each of them.",
@@ -39,7 +41,7 @@ const WORDS = {
   "slots": "Slots that this node owns.",
   "costly": "The server collects these only while this panel is open. A time is the total of all "
     + "commands on a key since then. Large keys are found by an incremental scan.",
-  "prefix": "The start of a key, up to its first or second colon. Each key counts in one row.",
+  "prefix": "The longest start of some keys that has 1 % of the memory. Each key counts in one row.",
   "without TTL": "Share of these keys that never expire.",
   "last snapshot": "The newest file of SAVE, BGSAVE or a schedule, on this server's disk.",
   "backup": "The backup to backup-url, and the latest time that it can restore.",

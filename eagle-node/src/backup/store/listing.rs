@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 
 use eagle_shard::compact_sort::CompactSort;
-use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use futures_util::{FutureExt, TryStreamExt};
 use object_store::{ObjectMeta, path::Path as ObjectPath};
 
 use super::{
@@ -151,13 +151,25 @@ impl BackupStore {
         let offset =
             ObjectPath::parse(format!("{root}/{after}")).map_err(object_store::Error::from)?;
         let request = || {
-            let listing = match after {
+            let mut listing = match after {
                 "" => self.objects.list(Some(&folder)),
                 _ => self.objects.list_with_offset(Some(&folder), &offset),
             };
-            listing.take(PAGE_LEN).try_collect::<Vec<_>>().boxed()
+            async move {
+                // S3's directory buckets list in no order, so no part of their listing is a page.
+                let (mut page, mut is_ordered) = (Vec::<ObjectMeta>::new(), true);
+                while let Some(object) = listing.try_next().await? {
+                    is_ordered &= page.last().is_none_or(|last| last.location < object.location);
+                    page.push(object);
+                    if is_ordered && page.len() == PAGE_LEN {
+                        return Ok((page, true));
+                    }
+                }
+                Ok((page, false))
+            }
+            .boxed()
         };
-        let page = self.block_on(self.retry(&self.retry_policy, &request))?;
+        let (page, has_more) = self.block_on(self.retry(&self.retry_policy, &request))?;
         let files = page.iter().filter_map(|object| {
             let name = object.location.as_ref().strip_prefix(root.as_ref())?;
             let name = name.trim_start_matches('/').to_owned();
@@ -165,7 +177,7 @@ impl BackupStore {
         });
         let mut files: Vec<_> = files.collect();
         files.compact_sort();
-        Ok((files, page.len() == PAGE_LEN))
+        Ok((files, has_more))
     }
 }
 

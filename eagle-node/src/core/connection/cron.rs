@@ -179,6 +179,7 @@ impl Core {
         self.drop_served_waiters();
         super::recall::copy_recalled(self, now);
         self.metrics.stats.tick(now.mono_us);
+        self.metrics.traffic.tick(now.mono_us);
         self.poll_hot_keys(now);
         self.engine.publish_scrub_progress();
         self.engine.publish_pool_sizes();
@@ -211,6 +212,7 @@ impl Core {
                 continue;
             }
             self.sessions.largest_buffers[0].record_max(session);
+            self.metrics.traffic.add_session(session);
             if session.is_replica()
                 && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {

@@ -77,6 +77,7 @@ impl Core {
     pub(crate) fn on_disconnected(&mut self, conn: ConnId) {
         if let Some(mut session) = self.sessions.take(conn) {
             self.metrics.session_bytes -= session.accounting.accounted_memory as u64;
+            self.metrics.traffic.add_session(&mut session);
             self.abandon_transaction(&mut session);
             // A long string of an incomplete request may already be in the log.
             self.drop_streamed_value(&mut session);

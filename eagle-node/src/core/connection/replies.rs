@@ -117,6 +117,8 @@ pub struct ReplyQueue {
     mute: MuteMode,
     /// Whether any reply was an error since the last call of `rotate_errors`, and before it.
     has_error: [bool; 2],
+    /// How many errors it has counted.
+    pub(crate) error_count: u64,
     /// The request that the next replies and slots belong to.
     pub(crate) origin: ReplyOrigin,
     /// The errors that are not counted yet.
@@ -188,6 +190,7 @@ impl ReplyQueue {
     pub(crate) fn count_errors(&mut self, stats: &mut CoreStats) {
         while let Some((origin, line)) = self.errors.pop() {
             stats.count_error(origin, &line);
+            self.error_count += 1;
         }
     }
 

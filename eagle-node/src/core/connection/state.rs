@@ -7,6 +7,7 @@ use eagle_shard::{call::DbId, spec::CommandSpec};
 use crate::{
     acl::login::{CertificateNames, LoginRecord},
     config::SyncMode,
+    core::metrics::traffic,
     engine::request::RequestSource,
     shared::{client_permits::PermitKind, subscribers::tracking::ReaderRegistration},
     topology::NodeId,
@@ -123,6 +124,10 @@ pub struct SessionActivity {
     pub bytes_in: u64,
     /// Bytes sent to it.
     pub bytes_out: u64,
+    /// The time of its commands on all cores, in nanoseconds.
+    pub call_ns: u64,
+    /// What the core's [`traffic`] table has counted of it so far.
+    pub(crate) counted: [u64; traffic::COUNTERS.len()],
 }
 
 /// The timers of a session's unsent replies.

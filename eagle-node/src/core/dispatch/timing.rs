@@ -292,6 +292,7 @@ impl Core {
         }
         if is_finished {
             let ns = self.metrics.call_times.stop_call(row, args, timer);
+            session.activity.call_ns += ns;
             self.metrics.stats.record_call_time(row, ns);
         }
     }
@@ -308,6 +309,7 @@ impl Core {
         let fan_out = self.metrics.call_times.new_fan_out.take().filter(|index| {
             self.ongoing.fan_outs.get(*index as usize).is_some_and(|new| new.conn == session.conn)
         });
+        session.activity.call_ns += self.metrics.call_times.own_ns(timer);
         match (is_script || is_exec && is_finished, &mut session.script) {
             (true, _) if is_finished => self.metrics.record_elapsed(row, Some(timer)),
             (true, Some(script)) => script.timer = Some(timer),
@@ -339,6 +341,13 @@ impl Core {
             Some(row) => times.stop_call(row, args, timer),
             None => timer.map_or(0, |timer| times.stop(timer)),
         };
+        if row.is_none() {
+            // It is the server's own work, and may have no response.
+        } else if from != self.id {
+            self.peers.links[from.index()].outbox.growing().add_client_time(request.conn, ns);
+        } else if let Some(session) = self.sessions.get_mut(request.conn) {
+            session.activity.call_ns += ns;
+        }
         match request.request_id {
             RequestId::Reply { .. } => {
                 row.into_iter().for_each(|row| self.metrics.stats.record_call_time(row, ns));

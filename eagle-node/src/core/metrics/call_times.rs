@@ -91,10 +91,15 @@ impl CallTimes {
 
     /// Ends a measurement. Returns its nanoseconds, excluding nested measurements.
     pub(crate) fn stop(&mut self, timer: CallTimer) -> u64 {
-        let inner_ns = self.measured_ns.wrapping_sub(timer.measured_ns);
-        let ns = self.elapsed_ns(timer).saturating_sub(inner_ns);
+        let ns = self.own_ns(timer);
         self.measured_ns = self.measured_ns.wrapping_add(ns);
         ns
+    }
+
+    /// The time of a measurement so far, excluding nested measurements.
+    pub(crate) fn own_ns(&self, timer: CallTimer) -> u64 {
+        let inner_ns = self.measured_ns.wrapping_sub(timer.measured_ns);
+        self.elapsed_ns(timer).saturating_sub(inner_ns)
     }
 
     pub(crate) fn elapsed_ns(&self, timer: CallTimer) -> u64 {

@@ -8,10 +8,11 @@ pub(crate) mod prefixes;
 pub mod slowlog;
 pub mod stats;
 pub mod timing;
+pub mod traffic;
 
 use self::{
     call_times::CallTimes, hot_keys::HotKeys, slowlog::CommandLog, stats::CoreStats,
-    timing::TimingSamples,
+    timing::TimingSamples, traffic::TrafficTable,
 };
 use crate::{origin::ConnId, shared::subscribers::SubscriberCores};
 
@@ -29,6 +30,8 @@ pub(crate) struct CoreMetrics {
     pub command_logs: [CommandLog; 3],
     /// The cost of commands per key, while hot key tracking is on.
     pub hot_keys: HotKeys,
+    /// The work of its clients, by user, name and address.
+    pub traffic: TrafficTable,
     /// Its sessions and their buffers, in bytes.
     pub session_bytes: u64,
 }
@@ -43,6 +46,7 @@ impl CoreMetrics {
             monitor: MonitorState::default(),
             command_logs: Default::default(),
             hot_keys: HotKeys::default(),
+            traffic: TrafficTable::default(),
             session_bytes: 0,
         }
     }

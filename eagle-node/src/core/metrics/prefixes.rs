@@ -1,12 +1,11 @@
 //! Sums keys and their bytes by key prefix in bounded memory, for the status page and
 //! `eagle-node snapshot info`.
 //!
-//! A key's prefix ends at its second colon, or else at its first. A key without a colon has the
-//! prefix up to its first other separator. So that IDs do not become rows, a prefix of two segments
-//! with less than 1 % of all bytes is merged into its first segment:
+//! A key's prefix ends at its last separator. One with less than 1 % of all bytes is merged into the
+//! next shorter one, so that the rows are where the memory is, and IDs do not become rows:
 //!
 //! ```text
-//!  shop:cart:17  ─▶ shop:cart:      user:17:name ─▶ user:17: ─▶ user:      job-17 ─▶ job-
+//!  :1:sessions.cache.x7 ─▶ :1:sessions.cache.      user:17:name ─▶ user:17: ─▶ user:
 //! ```
 //!
 //! The empty prefix has all other keys. Each key counts in exactly one row.
@@ -17,7 +16,7 @@ use eagle_shard::compact_sort::CompactSort;
 use serde::Serialize;
 
 const PREFIX_BYTES_MAX: usize = 64;
-const OTHER_SEPARATORS: &[u8] = b"/|.-_";
+const SEPARATORS: &[u8] = b":/|.-_";
 /// A table with this many prefixes is reduced to a quarter of them.
 const PREFIXES_MAX: usize = 512;
 /// The number of prefixes in a report.
@@ -46,9 +45,9 @@ pub(crate) struct PrefixTable(BTreeMap<Box<[u8]>, PrefixUsage>);
 impl PrefixTable {
     pub(crate) fn add_key(&mut self, key: &[u8], bytes: u64, has_ttl: bool) {
         let usage = PrefixUsage { keys: 1, keys_without_ttl: u64::from(!has_ttl), bytes };
-        self.add(prefix_of(key, 2), usage);
+        self.add(prefix_of(&key[..key.len().min(PREFIX_BYTES_MAX)]), usage);
         if self.0.len() >= PREFIXES_MAX {
-            self.reduce(PREFIXES_MAX / 4);
+            self.reduce(PREFIXES_MAX / 4, 1);
         }
     }
 
@@ -63,7 +62,7 @@ impl PrefixTable {
 
     /// The largest prefixes in descending order, and then the empty one.
     pub(crate) fn into_rows(mut self) -> Vec<PrefixRow> {
-        self.reduce(REPORTED_PREFIXES);
+        self.reduce(REPORTED_PREFIXES, 2);
         let row = |(prefix, usage): (Box<[u8]>, _)| PrefixRow {
             prefix: String::from_utf8_lossy(&prefix).into_owned(),
             usage,
@@ -81,16 +80,27 @@ impl PrefixTable {
         }
     }
 
-    /// Merges small prefixes into shorter ones, until `len` remain besides the empty one.
-    fn reduce(&mut self, len: usize) {
+    /// Merges small prefixes into shorter ones, until at most `len` remain besides the empty one.
+    /// One that cannot get shorter may stay if it has `keys_min` keys.
+    fn reduce(&mut self, len: usize, keys_min: u64) {
+        let parent_of =
+            |prefix: &[u8]| prefix_of(&prefix[..prefix.len().saturating_sub(1)]).to_vec();
         let bytes_min = self.0.values().map(|usage| usage.bytes).sum::<u64>() / 100;
-        for (rank, (prefix, usage)) in self.take_sorted().into_iter().enumerate() {
-            // Half of the rows are left for the first segments.
-            let is_large = usage.bytes >= bytes_min && rank < len / 2;
-            self.add(if is_large { &prefix } else { prefix_of(&prefix, 1) }, usage);
+        let mut rest = std::mem::take(self);
+        // Each prefix is judged after all longer ones, which may have joined it.
+        while let Some((prefix, usage)) = rest.0.pop_last() {
+            let parent = parent_of(&prefix);
+            let is_first_level = parent.is_empty() && usage.keys >= keys_min;
+            if prefix.is_empty() || usage.bytes >= bytes_min || is_first_level {
+                self.add(&prefix, usage);
+            } else {
+                rest.add(&parent, usage);
+            }
         }
-        for (rank, (prefix, usage)) in self.take_sorted().into_iter().enumerate() {
-            self.add(if rank < len { &prefix } else { &[] }, usage);
+        while self.0.len() > len + usize::from(self.0.contains_key(&[][..])) {
+            for (rank, (prefix, usage)) in self.take_sorted().into_iter().enumerate() {
+                self.add(&if rank < len { prefix.into() } else { parent_of(&prefix) }, usage);
+            }
         }
     }
 
@@ -101,10 +111,7 @@ impl PrefixTable {
     }
 }
 
-/// The prefix of a key with at most this many segments.
-fn prefix_of(key: &[u8], segments: usize) -> &[u8] {
-    let head = &key[..key.len().min(PREFIX_BYTES_MAX)];
-    let colon = memchr::memchr_iter(b':', head).take(segments).last();
-    let end = colon.or_else(|| head.iter().position(|byte| OTHER_SEPARATORS.contains(byte)));
-    end.map_or(&[], |end| &head[..=end])
+/// The text up to its last separator.
+fn prefix_of(text: &[u8]) -> &[u8] {
+    text.iter().rposition(|byte| SEPARATORS.contains(byte)).map_or(&[], |end| &text[..=end])
 }

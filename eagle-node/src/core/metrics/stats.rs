@@ -496,6 +496,8 @@ pub struct StatsSnapshot {
     /// The latest sample of each kind of latency event, if any.
     pub latency_events:
         [Option<latency_events::LatencySample>; latency_events::LatencyEvent::ALL.len()],
+    /// The work of its clients, by user, name and address.
+    pub traffic: super::traffic::TrafficTable,
     /// Its scripts and functions.
     pub scripts: ScriptStats,
 }
@@ -560,6 +562,7 @@ impl StatsSnapshot {
             *spike = [*spike, addend].into_iter().flatten().max_by_key(|sample| sample.unix_s);
         }
         self.scripts.add(&other.scripts);
+        self.traffic.add(&other.traffic);
         self.watching_clients.extend(&other.watching_clients);
         add_each(&mut self.subscription_counts, &other.subscription_counts);
         add_each(&mut self.tracking_counts, &other.tracking_counts);

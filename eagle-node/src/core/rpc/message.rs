@@ -157,6 +157,8 @@ pub struct PeerMessage {
     pub slowlog_parts: Vec<SlowlogPart>,
     /// The durations of parts of the receiver's fan-outs: the fan-out, and nanoseconds.
     pub part_times: Vec<(u32, u64)>,
+    /// The time spent on the requests of the receiver's clients, in nanoseconds.
+    pub client_times: Vec<(ConnId, u64)>,
     /// Events for the receiver and its clients.
     pub events: PeerEvents,
     /// The memory reservations for its large responses.
@@ -179,6 +181,14 @@ impl PeerMessage {
             && self.events.is_empty()
             && self.sync_request.is_none()
             && !self.reports_sync
+    }
+
+    #[inline]
+    pub(crate) fn add_client_time(&mut self, conn: ConnId, ns: u64) {
+        match self.client_times.last_mut() {
+            Some((last, sum_ns)) if *last == conn => *sum_ns += ns,
+            _ => self.client_times.push((conn, ns)),
+        }
     }
 
     /// Prefetches the start of its buffers, which another CPU has written.
@@ -270,6 +280,7 @@ impl Reusable for PeerMessage {
         (self.posted_us, self.sync_request, self.reports_sync) = (0, None, false);
         self.slowlog_parts.clear();
         self.part_times.clear();
+        self.client_times.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {
             buffer.clear();
             buffer.shrink_to(BUFFER_BYTES_MAX);

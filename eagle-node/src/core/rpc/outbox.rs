@@ -154,8 +154,9 @@ impl PeerOutbox {
         if let Some(first) = self.full.pop_front() {
             return Some(first);
         }
-        // The times of parts wait for their responses.
-        let message = self.growing.take_if(|it| !it.is_empty() || it.part_times.is_empty())?;
+        // Times wait for their responses.
+        let has_times = |it: &PeerMessage| it.part_times.len() + it.client_times.len() > 0;
+        let message = self.growing.take_if(|it| !it.is_empty() || !has_times(it))?;
         if message.is_empty() {
             recycle(message);
             return None;

@@ -153,6 +153,11 @@ impl Core {
                 .record_us(now.mono_us.saturating_sub(message.posted_us));
         }
         message.slowlog_parts.iter().for_each(|part| self.on_slowlog_part(part, now));
+        for &(conn, ns) in &message.client_times {
+            if let Some(session) = self.sessions.get_mut(conn) {
+                session.activity.call_ns += ns;
+            }
+        }
         for &(fan_out, ns) in &message.part_times {
             self.ongoing.fan_outs.add_part_time(fan_out, ns);
         }

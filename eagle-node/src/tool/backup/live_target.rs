@@ -17,7 +17,10 @@ use eagle_shard::{
     slot::SlotId,
 };
 
-use super::{ToolOutput, quote_argument};
+use super::{
+    ToolOutput, quote_argument,
+    undo::{KeyVerdict, UndoScope},
+};
 use crate::{
     backup::error::BackupError,
     client::connection::ServerConnection,
@@ -30,7 +33,7 @@ const ADDRESS_OPTIONS: [&str; 4] = ["host", "client_port", "socket", "uri"];
 const BATCH_REQUESTS_MAX: usize = 500;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How many of the kept keys the report names.
+/// How many of the kept keys the report names, unless it is that of an undo.
 const SHOWN_KEYS_MAX: usize = 10;
 
 #[derive(Args)]
@@ -73,6 +76,10 @@ struct KeyRequest {
 /// See the [module](self).
 pub(super) struct LiveTarget<'a> {
     pub(super) args: &'a TargetArgs,
+    /// `None` if all keys are restored.
+    pub(super) undo: Option<UndoScope>,
+    /// The keys that it has left alone because only a later write deleted them.
+    deleted_later: u64,
     server: TargetServer,
     terminal: &'a ToolOutput,
     /// The nodes that the output has named.
@@ -105,6 +112,8 @@ impl<'a> LiveTarget<'a> {
         let server = TargetServer::new(connection, None);
         let mut target = Self {
             args,
+            undo: None,
+            deleted_later: 0,
             server: server.map_err(|reason| BackupError::Target(reason.to_owned()))?,
             terminal,
             announced: BTreeSet::new(),
@@ -130,7 +139,7 @@ impl<'a> LiveTarget<'a> {
     }
 
     pub(super) fn add_key(&mut self, key: &RdbKey, payload: &[u8]) -> Result<(), BackupError> {
-        if self.args.matches(&key.name) {
+        if self.args.matches(&key.name) && self.is_in_scope(&key.name) {
             let expiry = key.expiry.map_or(0, |at| at.0.max(1)).to_string();
             let argv =
                 [b"RESTORE", &key.name[..], expiry.as_bytes(), payload, b"ABSTTL", b"REPLACE"];
@@ -145,9 +154,35 @@ impl<'a> LiveTarget<'a> {
         if is_full { self.flush() } else { Ok(()) }
     }
 
+    /// Whether an undo restores a key. Records why not.
+    fn is_in_scope(&mut self, key: &[u8]) -> bool {
+        match self.undo.as_ref().map_or(KeyVerdict::Restores, |undo| undo.judge(self.db, key)) {
+            KeyVerdict::Restores => return true,
+            KeyVerdict::WrittenSince if self.args.replace => return true,
+            KeyVerdict::WrittenSince => self.record_existing(key),
+            KeyVerdict::DeletedLater => {
+                self.deleted_later += 1;
+                self.terminal.warn(&format!(
+                    "Left {} in database {} deleted",
+                    quote_argument(key),
+                    self.db
+                ));
+            }
+            KeyVerdict::Unaffected => {}
+        }
+        false
+    }
+
+    /// Whether definitions of a kind are restored.
+    fn takes(&self, is_undone: fn(&UndoScope, bool) -> bool) -> bool {
+        self.args.pattern.is_none()
+            && !self.args.dry_run
+            && self.undo.as_ref().is_none_or(|undo| is_undone(undo, self.args.replace))
+    }
+
     /// Creates the indexes that are missing. One that exists keeps its aliases and synonyms.
     pub(super) fn add_definitions(&mut self, commands: &[OwnedArgs]) -> Result<(), BackupError> {
-        if self.args.pattern.is_some() || self.args.dry_run {
+        if !self.takes(UndoScope::restores_indexes) {
             return Ok(());
         }
         self.select(0)?;
@@ -173,7 +208,7 @@ impl<'a> LiveTarget<'a> {
 
     /// Loads a library into each primary.
     pub(super) fn add_library(&mut self, code: &[u8]) -> Result<(), BackupError> {
-        if self.args.pattern.is_some() || self.args.dry_run {
+        if !self.takes(UndoScope::restores_functions) {
             return Ok(());
         }
         let mut primaries = vec![self.primary.clone()];
@@ -234,10 +269,18 @@ impl<'a> LiveTarget<'a> {
         }
         if let Some(pattern) = &self.args.pattern
             && restored + existing == 0
+            && self.undo.is_none()
             && self.refused.is_empty()
         {
             let pattern = quote_argument(pattern.as_encoded_bytes());
             terminal.warn(&format!("No key of the backup matches {pattern} at that time"));
+        }
+        if self.deleted_later > 0 {
+            terminal.warn(&format!(
+                "Keys that later commands have deleted: {}. If those belong to the mistake, give \
+                 the position of the last one in --through",
+                self.deleted_later
+            ));
         }
         let added = restored - replaced;
         // The exit code must show refusals even if the output is closed.
@@ -255,7 +298,7 @@ impl<'a> LiveTarget<'a> {
 
     fn record_existing(&mut self, key: &[u8]) {
         self.existing += 1;
-        if self.first_existing.len() < SHOWN_KEYS_MAX {
+        if self.undo.is_some() || self.first_existing.len() < SHOWN_KEYS_MAX {
             self.first_existing.push((quote_argument(key), self.db));
         }
     }

@@ -12,6 +12,7 @@ use super::{
     live_target::{LiveTarget, TargetArgs},
     replay::copy_data,
     time_argument,
+    undo::UndoScope,
 };
 use crate::{
     backup::{
@@ -32,11 +33,17 @@ use crate::{
 pub(in crate::tool) struct RestoreArgs {
     /// The new data folder. The groups of a cluster go to DIR/0, DIR/1 and so on.
     #[arg(required_unless_present = "server")]
-    #[arg(conflicts_with_all = ["server", "pattern", "replace", "dry_run"])]
+    #[arg(conflicts_with_all = ["server", "pattern", "replace", "dry_run", "through", "all_keys"])]
     dir: Option<PathBuf>,
     /// Restores the writes before this time or position of 'find'. By default, all.
     #[arg(long, value_name = "TIME|POSITION", value_parser = target_argument)]
     until: Option<RestoreTarget>,
+    /// With --into and a position: also undoes the deletions up to this time or position.
+    #[arg(long, value_name = "TIME|POSITION", value_parser = target_argument, requires = "until")]
+    through: Option<RestoreTarget>,
+    /// With --into and a position: restores all keys, and not only those that it has changed.
+    #[arg(long, conflicts_with = "through")]
+    all_keys: bool,
     /// Restores this timeline of 'list', although a later one supersedes it.
     #[arg(long, value_name = "ID", value_parser = timeline_argument)]
     timeline: Option<TimelineId>,
@@ -52,6 +59,9 @@ impl RestoreArgs {
         group: Option<GroupId>,
         terminal: &ToolOutput,
     ) -> Result<(), BackupError> {
+        if self.through.is_some() && !matches!(self.target(), RestoreTarget::Position(_)) {
+            return Err(io::Error::other("--through needs a position of 'find' in --until").into());
+        }
         catalog.selected = self.timeline;
         let plan = self.plan(reader, catalog, group, terminal)?;
         for part in &plan {
@@ -67,7 +77,12 @@ impl RestoreArgs {
             let mut target = LiveTarget::connect(&self.live, terminal)?;
             for part in &plan {
                 let dir = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir()?;
-                restore_part(part, dir.path())?;
+                let until_ms = restore_part(part, dir.path())?.until_ms;
+                if let (RestoreTarget::Position(at), false) = (self.target(), self.all_keys) {
+                    let start = (at, until_ms);
+                    target.undo =
+                        Some(UndoScope::read(reader, catalog, start, self.through, terminal)?);
+                }
                 copy_data(dir.path(), &mut target)?;
             }
             target.report();

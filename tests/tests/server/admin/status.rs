@@ -125,22 +125,28 @@ fn failovers_and_restarts_stay_listed() {
 
 #[test]
 fn the_page_and_a_snapshot_agree_on_key_prefixes() {
-    // IDs in the first or second segment displace no prefix, and each key counts once. A control
-    // character does not reach the terminal.
+    // IDs in the first or second segment get no rows, a large third segment does, and each key
+    // counts once. A control character does not reach the terminal.
     let (server, admin) = node(&["--rdbcompression", "no"]);
     let (mut client, value) = (RawClient::connect(server.address()), "v".repeat(200));
     client.run_pipeline((0..600).map(|id| format!("SET shop:cart:{id} {value} EX 86400")));
     client.run_pipeline((0..200).map(|id| format!("SET shop:cart:old{id} {value}")));
     client.run_pipeline((0..1500).map(|id| format!("MSET user:{id}:name v {id}:lock v")));
     client.call(&["SELECT", "3"]);
-    client.call(&["SET", "\x1b[2J-job", &value.repeat(10)]);
-    let expected = json!([["shop:cart:", 800, 200], ["user:", 1500, 1500], ["\x1b[2J-", 1, 1]]);
+    client.call(&["SET", "\x1b[2J-job", &value.repeat(40)]);
+    client.run_pipeline((0..500).map(|id| format!("SET :1:views.page.{id} {value}")));
+    let expected = json!([
+        ["shop:cart:", 800, 200],
+        [":1:views.page.", 500, 500],
+        ["user:", 1500, 1500],
+        ["\x1b[2J-", 1, 1]
+    ]);
     let verify = |report: Value| {
         let rows = report["prefixes"].as_array().expect("a list");
         let summary = |row: &Value| json!([row["prefix"], row["keys"], row["keys_without_ttl"]]);
         let keys: u64 = rows.iter().filter_map(|row| row["keys"].as_u64()).sum();
-        let largest: Value = rows.iter().take(3).map(summary).collect();
-        let is_right = largest == expected && keys == 3801 && rows.len() == 21;
+        let largest: Value = rows.iter().take(4).map(summary).collect();
+        let is_right = largest == expected && keys == 4301 && rows.len() == 5;
         if is_right { Ok(()) } else { Err(report.to_string()) }
     };
     wait_for(|| verify(get_json(admin, "/keys")));
@@ -151,4 +157,39 @@ fn the_page_and_a_snapshot_agree_on_key_prefixes() {
     verify(serde_json::from_str(&report).expect("JSON")).expect("the same prefixes");
     let (_, report) = run_eagledb(&["snapshot", "info", &file]);
     assert!(report.contains("25.0 %  shop:cart:") && !report.contains('\x1b'), "{report}");
+}
+
+#[test]
+fn a_flood_of_short_connections_shows_with_its_user_and_name() {
+    // Many other names come and go meanwhile. Without a login, only the totals are shown.
+    let (server, admin) = node(&[]);
+    let mut client = RawClient::connect(server.address());
+    client.run_pipeline(["ACL SETUSER job on >secret ~* +@all"]);
+    for nth in 0..600 {
+        let mut short = RawClient::connect(server.address());
+        if nth % 2 == 0 {
+            short.run_pipeline(["AUTH job secret", "CLIENT SETNAME export", "MSET a 1 b 2 c 3"]);
+            short.call(&["LPUSH", "a", "1"]);
+        } else {
+            short.call(&["CLIENT", "SETNAME", &format!("web-{nth}")]);
+        }
+    }
+    for (kind, name) in [("user", "job"), ("name", "export")] {
+        wait_for(|| {
+            let row = get_json(admin, "/health")["traffic"][kind][0].clone();
+            let counts = ["connections", "commands", "errors"].map(|it| row[it].as_u64());
+            let is_right = row["client"] == name && counts == [300, 1200, 300].map(Some);
+            if is_right && row["usec"] != 0 { Ok(()) } else { Err(row.to_string()) }
+        });
+    }
+    assert_eq!(get_json(admin, "/health")["traffic"]["name"].as_array().map(Vec::len), Some(21));
+    assert!(
+        metrics(admin).contains(r#"eagle_traffic_commands_total{by="user",client="job"} 1200"#)
+    );
+    let info = text(&client.call(&["INFO", "traffic"]));
+    assert!(info.contains("traffic_name0:client=export,connections=300,commands=1200,"), "{info}");
+    assert!(info.contains("traffic_address0:client=127.0.0.1,"), "{info}");
+    client.call(&["CONFIG", "SET", "requirepass", "secret"]);
+    let public = get(admin, "/health").body + &metrics(admin);
+    assert!(!public.contains("export\"") && !public.contains("\"job"), "{public}");
 }

@@ -52,3 +52,39 @@ fn a_flush_is_undone_in_the_live_server() {
     let (code, printed) = restore(&other, "--password secret --match order:*");
     assert!(code == 1 && printed.contains("Refused: 1, such as \"order:2\""), "{printed}");
 }
+
+#[test]
+fn an_undo_brings_back_only_what_the_mistake_has_removed() {
+    // After the flush, clients end a session elsewhere, and work off a queue that it had emptied.
+    let store = TestStore::new();
+    let server = store.start(&new_dir(), "", "ok");
+    let address = server.address();
+    run(address, "MSET session 1 order:1 1 order:2 1 order:3 1 order:4 1");
+    run(address, "SELECT 1; SET page 1; RPUSH jobs old; FLUSHDB; RPUSH jobs new; LPOP jobs");
+    run(address, "DEL order:1; DEL order:2; SET order:3 2; DEL order:3; DEL session; DEL order:4");
+    await_upload(address);
+    let positions = |name: &str| {
+        let lines = store.lines("find", &[name, "--since", "10m"]);
+        let deletions = lines.iter().filter(|line| line.contains("DEL") || line.contains("FLUSH"));
+        Vec::from_iter(deletions.map(|line| line.split(' ').next().expect("a word").to_owned()))
+    };
+    let undo = |until: &str, options: &[&str]| {
+        let into = address.to_string();
+        let (code, printed) =
+            store.tool("restore", &[&["--until", until, "--into", &into], options].concat());
+        assert_eq!(code, 0, "{printed}");
+        printed
+    };
+    let printed = undo(&positions("FLUSHDB")[0], &[]);
+    for line in ["restored: 1, kept as they are: 1", r#"Kept "jobs""#, r#"Left "session""#] {
+        assert!(printed.contains(line), "{printed}");
+    }
+    assert_eq!(call(address, "DBSIZE"), "Integer(0)");
+    let orders = positions("order:*");
+    undo(&orders[0], &["--through", &orders[2]]);
+    let existing = ["session", "order:1", "order:2", "order:3", "order:4"]
+        .map(|key| call(address, &format!("EXISTS {key}")) == "Integer(1)");
+    assert_eq!(existing, [false, true, true, false, false]);
+    undo(&orders[0], &["--all-keys"]);
+    assert_eq!(call(address, "DBSIZE"), "Integer(5)");
+}
