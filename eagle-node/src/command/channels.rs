@@ -100,7 +100,7 @@ fn publish_message(
     if core.waits_for_event_order(call.session) {
         return Ok(StartOutcome::Waits);
     }
-    let cores = core.subscriber_cores(&call.args[1]);
+    let cores = core.message_cores(call.session, &call.args[1]);
     let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
     let is_locked = call.session.keys_are_locked();
     let is_local = cores.is_empty()

@@ -18,6 +18,7 @@ use crate::{
         Core,
         call::{NodeCall, NodeHandler},
         connection::replies::MuteMode,
+        notify::subscription_changes::ChangePlace,
     },
     shared::logins::LoginError,
 };
@@ -65,7 +66,7 @@ fn quit(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let session = &mut *call.session;
     core.discard_transaction(session);
-    core.unsubscribe_all(session);
+    core.unsubscribe_all(session, ChangePlace::Now);
     core.disable_tracking(session);
     session.db = DbId(0);
     session.identity.name.clear();

@@ -577,11 +577,9 @@ impl Core {
         }
         if row.spec.allowed_when_subscribed
             && !needs_replies
-            && !std::mem::take(&mut session.order.has_awaited_publications)
             && session.is_subscriber()
-            && self.waits_for_publications(session)
+            && self.waits_as_subscriber(session, row.spec.name == "reset")
         {
-            session.order.has_awaited_publications = true;
             return true;
         }
         // Other cores serve `PUBLISH` or `WATCH` at once, even if earlier requests wait there.

@@ -9,7 +9,7 @@
 //! this core has told them that its gate is settled. Gates are settled in the order of their
 //! numbers.
 
-use std::{collections::VecDeque, num::NonZeroU64};
+use std::collections::VecDeque;
 
 use eagle_pmem::LogPosition;
 use smallvec::SmallVec;
@@ -55,24 +55,18 @@ pub(crate) struct PublicationGate {
     /// The cores that have got its keyspace events.
     pub(crate) receivers: SmallVec<CoreId, 8>,
     /// The numbers of its messages. Those from `last_run` on were taken together.
-    pub(crate) runs: Vec<GateRun>,
+    pub(crate) runs: Vec<MessageRun>,
     last_run: usize,
+    /// Those cover each core that had a subscriber then.
+    pub(crate) has_all_subscribers: bool,
 }
 
 /// The messages of a transaction that have the same number on a receiver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct MessageRun {
+    pub(crate) receiver: CoreId,
     pub(crate) number: u64,
     pub(crate) len: u64,
-    /// The later number at which they are delivered instead, before the messages of that one.
-    pub(crate) moved_to: Option<NonZeroU64>,
-}
-
-/// A run, as its gate knows it.
-#[derive(Debug)]
-pub(crate) struct GateRun {
-    pub(crate) receiver: CoreId,
-    pub(crate) run: MessageRun,
     /// The messages themselves, if they are for other nodes. Cores get theirs at once.
     pub(crate) commands: Vec<u8>,
 }
@@ -101,45 +95,17 @@ impl MessagePlace {
 }
 
 impl PublicationGate {
-    /// The places of a further message, which joins the last ones if it may.
-    ///
-    /// Numbers that were taken at different times could order the messages differently on each
-    /// receiver. So if it has a further receiver, they all move to new numbers. Nothing can depend
-    /// on them yet, because their transaction still has its locks.
-    pub(crate) fn add_message(
-        &mut self,
-        receivers: &[CoreId],
-        may_join: bool,
-        take_numbers: impl FnOnce(&[CoreId]) -> SmallVec<u64, 8>,
-    ) -> SmallVec<MessagePlace, 8> {
-        let end = self.runs.len();
-        let joined = if may_join { self.last_run..end } else { end..end };
-        let known = self.runs[joined.clone()].iter().map(|it| it.receiver);
-        let further = receivers.iter().filter(|core| known.clone().all(|it| it != **core));
-        let all = SmallVec::<_, 8>::from_iter(known.clone().chain(further.copied()));
-        if all.len() > joined.len() {
-            self.last_run = end;
-            for (nth, (&receiver, number)) in all.iter().zip(take_numbers(&all)).enumerate() {
-                let commands = self.runs[joined.clone()].get_mut(nth).map_or_default(|old| {
-                    old.run.moved_to = NonZeroU64::new(number);
-                    std::mem::take(&mut old.commands)
-                });
-                let run = MessageRun { number, len: 0, moved_to: None };
-                self.runs.push(GateRun { receiver, run, commands });
-            }
-        }
-        let place = |receiver: &CoreId| {
-            let run = &mut self.last_run_of(*receiver).run;
-            run.len += 1;
-            MessagePlace { number: run.number, is_in_run: true }
-        };
-        receivers.iter().map(place).collect()
+    /// Gives the next messages these numbers.
+    pub(crate) fn begin_runs(&mut self, receivers: &[CoreId], numbers: &[u64]) {
+        self.last_run = self.runs.len();
+        let run =
+            |(&receiver, &number)| MessageRun { receiver, number, len: 0, commands: Vec::new() };
+        self.runs.extend(receivers.iter().zip(numbers).map(run));
     }
 
-    /// The run of the last message on one of its receivers.
-    pub(crate) fn last_run_of(&mut self, receiver: CoreId) -> &mut GateRun {
-        let run = self.runs[self.last_run..].iter_mut().find(|it| it.receiver == receiver);
-        run.expect("each receiver has one")
+    /// The run that the next message for a receiver would join.
+    pub(crate) fn run_of(&mut self, receiver: CoreId) -> Option<&mut MessageRun> {
+        self.runs[self.last_run..].iter_mut().find(|it| it.receiver == receiver)
     }
 
     pub(crate) fn add_receivers(&mut self, cores: &[CoreId]) {
@@ -188,6 +154,7 @@ impl PublicationGates {
                 receivers: SmallVec::new(),
                 runs: Vec::new(),
                 last_run: 0,
+                has_all_subscribers: false,
             });
             self.open.push((owner, number));
             number
@@ -227,13 +194,10 @@ impl PublicationGates {
         self.end(GateOwner::Transaction(conn));
     }
 
-    /// Gives the next message of a client's transaction new numbers.
-    pub(crate) fn end_runs(&mut self, conn: ConnId) {
-        if let Some(&(_, number)) = self.open.iter().find(|it| it.0 == GateOwner::Transaction(conn))
-        {
-            let gate = self.get(number);
-            gate.last_run = gate.runs.len();
-        }
+    /// The gate of a client's transaction, if that has published.
+    pub(crate) fn of_transaction(&mut self, conn: ConnId) -> Option<&mut PublicationGate> {
+        let &(_, number) = self.open.iter().find(|it| it.0 == GateOwner::Transaction(conn))?;
+        Some(self.get(number))
     }
 
     /// The owners that have not ended.

@@ -283,7 +283,8 @@ fn verify(
     Ok(())
 }
 
-/// Calls `visit` with each write of these timelines from a time on. Reports any damage, and continues.
+/// Calls `visit` with each write of these timelines from a time on. Reports any damage, and
+/// continues.
 fn scan_writes(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,

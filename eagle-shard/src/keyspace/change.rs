@@ -429,8 +429,11 @@ impl Shard {
     ) {
         self.change_counter.record(key.hashed.hash.raw());
         if !self.changes.wanted_classes.is_empty() {
-            self.notify_removal(db, key, event);
+            self.push_change(db, key, event);
             self.changes.push_fields(db, key.bytes, event, fields);
+            if self.find_even_if_expired(db, key).is_none() {
+                self.changes.push(db, key.bytes, KeyEvent::DEL);
+            }
         }
     }
 

@@ -283,6 +283,61 @@ fn publish_counts_the_clients_that_get_its_message() {
     }
 }
 
+#[test]
+fn a_change_of_subscriptions_during_a_script_follows_all_its_messages() {
+    // The script spins between its two messages. The last client's subscription begins and ends in
+    // one transaction.
+    let node = ServerProcess::eagledb(&["--shards", "4", "--busy-reply-threshold", "600000"]);
+    let [mut leaving, mut resetting, mut joining, mut passing] = connect_four(&node);
+    let [mut runner, mut other, ..] = connect_four(&node);
+    for client in [&mut leaving, &mut resetting] {
+        ["a", "b"].into_iter().for_each(|name| drop(client.call(&["SUBSCRIBE", name])));
+    }
+    let script = "local n = redis.call('PUBLISH','a',1) for i = 1, 3e7 do end \
+                  return {n, redis.call('PUBLISH','b',2)}";
+    runner.send(&[b"EVAL", script.as_bytes(), b"1", b"key"]);
+    wait_until("it has published", || {
+        text(&other.call(&["INFO", "commandstats"])).contains("publish")
+    });
+    leaving.send(&[b"UNSUBSCRIBE", b"a", b"b"]);
+    resetting.send(&[b"RESET"]);
+    joining.send(&[b"SUBSCRIBE", b"a", b"b"]);
+    passing.write(b"MULTI\r\nSUBSCRIBE b\r\nUNSUBSCRIBE\r\nEXEC\r\nECHO 1\r\n").expect("it reads");
+    let counts = [2, 2].map(RespValue::Integer).to_vec();
+    assert_eq!(runner.reply().expect("a reply"), RespValue::Array(counts));
+    for client in [&mut leaving, &mut resetting] {
+        assert_eq!([next(client), next(client)], [["message", "1"], ["message", "2"]]);
+    }
+    joining.send(&[b"PING"]);
+    assert_eq!([(); 3].map(|()| next(&mut joining)[0].clone()), ["subscribe", "subscribe", "pong"]);
+    assert_eq!(text(&[(); 5].map(|()| passing.reply().expect("a reply"))[4]), "1");
+}
+
+#[test]
+fn a_refused_flush_causes_no_full_sync() {
+    // It gets BUSY after it has locked some shards.
+    let options =
+        ["--shards", "4", "--busy-reply-threshold", "1", "--repl-diskless-sync-delay", "0"];
+    let primary = ServerProcess::eagledb(&options);
+    let port = primary.address().port().to_string();
+    let _replica = ServerProcess::eagledb(&["--replicaof", "127.0.0.1", &port]);
+    let [mut runner, mut other, ..] = connect_four(&primary);
+    let confirm = |client: &mut RawClient| {
+        client.call(&["SET", "written", "1"]);
+        assert_eq!(client.call(&["WAIT", "1", "0"]), RespValue::Integer(1));
+    };
+    confirm(&mut other);
+    for key in ["a", "b", "c", "d"] {
+        runner.send(&[b"EVAL", b"while 1 do end", b"1", key.as_bytes()]);
+        wait_until("it is busy", || text(&other.call(&["GET", key])).starts_with("BUSY"));
+        assert!(text(&other.call(&["FLUSHALL"])).starts_with("BUSY"));
+        other.call(&["SCRIPT", "KILL"]);
+        runner.reply().expect("an error");
+        confirm(&mut other);
+    }
+    assert!(text(&other.call(&["INFO", "stats"])).contains("sync_full:1\r"), "{}", primary.log());
+}
+
 fn is_closed(error: &std::io::Error) -> bool {
     !matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut)
 }
@@ -296,7 +351,11 @@ fn a_trim_that_keeps_all_is_silent_and_a_hash_that_expires_at_once_is_new() {
     listener.call(&["PSUBSCRIBE", "*"]);
     writer.run_pipeline(["XADD s ACKED MAXLEN 0 * f v", "HSETEX h EXAT 1 FIELDS 1 f v"]);
     for expected in ["xadd", "new", "hset", "hdel", "del"] {
-        let Ok(RespValue::Array(parts)) = listener.reply() else { panic!("a message") };
-        assert_eq!(text(&parts[3]), expected);
+        assert_eq!(next(&mut listener)[1], expected);
+    }
+    writer.run_pipeline(["HSET h f v", "CONFIG SET notify-keyspace-events KAS", "HDEL h f"]);
+    assert_eq!(writer.call(&["XTRIM", "s", "MAXLEN", "~", "0", "DELREF"]), RespValue::Integer(1));
+    for expected in ["new", "hset", "hdel", "hdel|1:f", "del", "xtrim"] {
+        assert_eq!(next(&mut listener)[1], expected);
     }
 }

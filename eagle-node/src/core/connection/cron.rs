@@ -212,7 +212,7 @@ impl Core {
                 continue;
             }
             self.sessions.largest_buffers[0].record_max(session);
-            self.metrics.traffic.add_session(session);
+            session.count_traffic(&mut self.metrics.traffic);
             if session.is_replica()
                 && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {

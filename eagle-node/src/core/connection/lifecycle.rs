@@ -9,12 +9,35 @@ use crate::{
     core::{
         Core,
         blocked::unblock::UnblockMode,
-        connection::{CloseState, connection_span, table::SessionTable},
-        dispatch, moves,
+        connection::{CloseState, Session, connection_span, table::SessionTable},
+        dispatch,
+        metrics::traffic::TrafficTable,
+        moves,
+        notify::subscription_changes::ChangePlace,
     },
     engine::replication::StreamEvent,
     origin::{ConnId, PeerAddr, TurnTime},
 };
+
+impl Session {
+    /// Adds what it has done since the last call to a table.
+    pub(super) fn count_traffic(&mut self, table: &mut TrafficTable) {
+        let (own, errors) = (&mut self.activity, self.replies.error_count);
+        let totals = [1, own.commands, own.call_ns / 1000, own.bytes_in, own.bytes_out, errors];
+        // A new connection may not have logged in yet.
+        if totals == own.counted || own.commands + errors == 0 {
+            return;
+        }
+        let before = std::mem::replace(&mut own.counted, totals);
+        let address = match &self.peer {
+            PeerAddr::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
+            PeerAddr::Unix { .. } => "unix".to_owned(),
+            PeerAddr::Internal { .. } => return,
+        };
+        let names = [self.user.name(), &self.identity.name, address.as_bytes()];
+        table.add_client(names, std::array::from_fn(|nth| totals[nth] - before[nth]));
+    }
+}
 
 impl SessionTable {
     pub(crate) fn on_sent(&mut self, conn: ConnId, bytes: usize, now: TurnTime) {
@@ -71,17 +94,24 @@ impl Core {
             session.socket.is_eof = true;
             self.sessions.mark_for_flush(conn);
             self.unblock_on_eof(conn);
+            // A subscriber gets the messages that were published until now.
+            self.update_session(conn, |core, session| {
+                if session.is_subscriber() && !session.is_in_transaction() {
+                    core.waits_for_publications(session);
+                }
+            });
         }
     }
 
     pub(crate) fn on_disconnected(&mut self, conn: ConnId) {
         if let Some(mut session) = self.sessions.take(conn) {
             self.metrics.session_bytes -= session.accounting.accounted_memory as u64;
-            self.metrics.traffic.add_session(&mut session);
+            session.count_traffic(&mut self.metrics.traffic);
             self.abandon_transaction(&mut session);
             // A long string of an incomplete request may already be in the log.
             self.drop_streamed_value(&mut session);
-            self.unsubscribe_all(&mut session);
+            self.end_subscription_changes(&mut session);
+            self.unsubscribe_all(&mut session, ChangePlace::Now);
             self.disable_tracking(&mut session);
             self.unblock_on_disconnect(&session);
             moves::on_disconnected(self, &session);

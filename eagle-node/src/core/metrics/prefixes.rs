@@ -1,8 +1,8 @@
 //! Sums keys and their bytes by key prefix in bounded memory, for the status page and
 //! `eagle-node snapshot info`.
 //!
-//! A key's prefix ends at its last separator. One with less than 1 % of all bytes is merged into the
-//! next shorter one, so that the rows are where the memory is, and IDs do not become rows:
+//! A key's prefix ends at its last separator. One with less than 1 % of all bytes is merged into
+//! the next shorter one, so that the rows are where the memory is, and IDs do not become rows:
 //!
 //! ```text
 //!  :1:sessions.cache.x7 ─▶ :1:sessions.cache.      user:17:name ─▶ user:17: ─▶ user:

@@ -6,12 +6,10 @@
 //!
 //! The table keeps the rows that were busiest recently. The empty name has all the rest.
 
-use std::{cmp::Reverse, net::IpAddr};
+use std::cmp::Reverse;
 
 use ahash::AHashMap;
 use eagle_shard::compact_sort::CompactSort;
-
-use crate::{core::connection::Session, origin::PeerAddr};
 
 /// A core keeps between half as many and this many rows of each kind.
 const ROWS_MAX: usize = 256;
@@ -70,26 +68,10 @@ pub struct TrafficTable {
 }
 
 impl TrafficTable {
-    /// Adds what a session has done since the last call.
-    pub(crate) fn add_session(&mut self, session: &mut Session) {
-        let address = match &session.peer {
-            PeerAddr::Tcp { remote, .. } => Some(remote.ip().to_canonical()),
-            PeerAddr::Unix { .. } => None,
-            PeerAddr::Internal { .. } => return,
-        };
-        let own = &mut session.activity;
-        let errors = session.replies.error_count;
-        let totals = [1, own.commands, own.call_ns / 1000, own.bytes_in, own.bytes_out, errors];
-        // A new connection may not have logged in yet.
-        if totals == own.counted || own.commands + errors == 0 {
-            return;
-        }
-        let before = std::mem::replace(&mut own.counted, totals);
-        let counts = std::array::from_fn(|nth| totals[nth] - before[nth]);
+    /// Adds the work of a client with this user, name and address.
+    pub(crate) fn add_client(&mut self, names: [&[u8]; 3], counts: [u64; COUNTERS.len()]) {
         let [connections, commands, us, bytes_in, bytes_out, errors] = counts;
         let weight = 20 * connections + commands + errors + us + (bytes_in + bytes_out) / 1000;
-        let address = address.as_ref().map_or_else(|| "unix".to_owned(), IpAddr::to_string);
-        let names = [session.user.name(), &session.identity.name, address.as_bytes()];
         for (kind, name) in TrafficKind::ALL.into_iter().zip(names) {
             let name = String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)]);
             self.add_row(kind, &name, &Traffic { counts, weight });

@@ -37,7 +37,10 @@ use crate::{
         connection::{CloseState, Session, StopReason, table::SessionTable},
         dispatch::paths::ExecutionPath,
         event::CoreActions,
-        notify::tables::{ClientTracking, Subscription, TrackingMode},
+        notify::{
+            subscription_changes::ChangePlace,
+            tables::{ClientTracking, Subscription, TrackingMode},
+        },
         rpc::report::SubscriptionKind,
         users,
     },
@@ -305,7 +308,8 @@ fn announce(
 /// Removes a session from its core.
 fn detach(core: &mut Core, transfer: Transfer, new_conn: ConnId, socket: MovedSocket) -> Arrival {
     let mut session = core.sessions.take(transfer.from.1).expect("it is ready to leave");
-    let (subscriptions, tracking) = (core.unsubscribe_all(&mut session), session.tracking.clone());
+    let (subscriptions, tracking) =
+        (core.unsubscribe_all(&mut session, ChangePlace::Now), session.tracking.clone());
     core.disable_tracking(&mut session);
     core.metrics.session_bytes -= session.accounting.accounted_memory as u64;
     core.sessions.client_memory.remove(&mut session, &core.shared.client_memory);
@@ -339,7 +343,7 @@ fn adopt(core: &mut Core, arrival: Arrival) {
     let mut session: Box<Session> = Box::new(session.with_script(None));
 
     for (kind, name) in &subscriptions {
-        core.subscribe(&mut session, *kind, name);
+        core.change_subscription(&mut session, (*kind, name), true, ChangePlace::Now);
     }
     announce(&core.shared, core.id, (!subscriptions.is_empty(), false), -1);
     if let Some(tracking) = arrival.tracking {

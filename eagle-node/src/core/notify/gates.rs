@@ -10,7 +10,7 @@ use crate::{
         notify::tables::{GateId, PendingPublication},
         rpc::events::PeerEvent,
     },
-    engine::publication_gates::{GateOwner, GateRun},
+    engine::publication_gates::{GateOwner, MessageRun},
     shared::subscribers::numbers::OTHER_NODES,
 };
 
@@ -44,12 +44,12 @@ impl Core {
                 let event = PeerEvent::GateSettled { number: gate.number, is_lost };
                 self.events_for(core).add(event, DbId(0), &[]);
             }
-            for GateRun { receiver, run, commands } in gate.runs {
+            for MessageRun { receiver, number, len, commands } in gate.runs {
                 if receiver == OTHER_NODES {
                     // They could not tell that a message is missing, so they get it in any case.
-                    self.ongoing.cluster_broadcast.add(run.number, |to| to.extend(commands));
+                    self.ongoing.cluster_broadcast.add(number, |to| to.extend(commands));
                 } else {
-                    let event = PeerEvent::MessagesSettled { run, is_lost };
+                    let event = PeerEvent::MessagesSettled { number, len, is_lost };
                     self.events_for(receiver).add(event, DbId(0), &[]);
                 }
             }

@@ -26,7 +26,7 @@ use crate::{
         Core,
         connection::{Session, StopReason},
         moves::pins,
-        notify::tables::{KeyspaceEvents, PendingPublication},
+        notify::{subscription_changes::ChangePlace, tables::PendingPublication},
         rpc::{
             events::{PeerEvent, PeerEvents},
             report::SubscriptionKind,
@@ -162,6 +162,22 @@ impl Core {
         self.stop_for_publications(session)
     }
 
+    /// The same for `PING`, `QUIT` and `RESET` of a subscriber, which wait once. `RESET` first ends
+    /// the subscriptions, because the client gets no further message after it.
+    #[cold]
+    pub(crate) fn waits_as_subscriber(&mut self, session: &mut Session, is_reset: bool) -> bool {
+        if is_reset {
+            let ChangePlace::Numbered(number) = self.place_change(session) else { return false };
+            self.unsubscribe_all(session, ChangePlace::Numbered(number));
+            self.confirm_at(session, number, Vec::new());
+            return true;
+        }
+        let has_waited = session.order.has_awaited_publications;
+        session.order.has_awaited_publications =
+            !has_waited && self.waits_for_publications(session);
+        session.order.has_awaited_publications
+    }
+
     /// Whether some publications must still precede a client's next reply.
     #[inline]
     pub(crate) fn owes_publications(&self, session: &Session) -> bool {
@@ -224,8 +240,9 @@ impl Core {
                     let event = PendingPublication::Event((from, gate), event, db, key.into());
                     *self.ongoing.keyspace_events.entry(number) = Some(event);
                 }
-                PeerEvent::MessagesSettled { run, is_lost } => {
-                    self.ongoing.keyspace_events.run(run.number).settled = Some((run, is_lost));
+                PeerEvent::MessagesSettled { number, len, is_lost } => {
+                    let run = self.ongoing.keyspace_events.run(number);
+                    (run.len, run.is_lost) = (Some(len), is_lost);
                 }
                 PeerEvent::MonitorLines => self.deliver_monitor_lines(key),
                 PeerEvent::NameUse { kind, is_added } => {
@@ -297,7 +314,11 @@ impl Core {
                     self.publish_event(number, event, db, &key);
                 }
                 PendingPublication::Message(it) => self.publish_pending(number, *it, false),
-                PendingPublication::Run(run) => self.publish_run(*run),
+                PendingPublication::Run(run) => {
+                    for message in run.messages {
+                        self.publish_pending(number, message, run.is_lost);
+                    }
+                }
                 PendingPublication::Confirmation(conn, bytes) => {
                     if self.update_session(conn, |_, session| session.send_push(&bytes)) {
                         self.sessions.mark_for_flush(conn);
@@ -314,9 +335,8 @@ impl Core {
                 self.sessions.resume_session(conn, StopReason::AwaitsPublications);
             }
         }
-        let KeyspaceEvents { subscription_changes, delivered, pending, .. } =
-            &mut self.ongoing.keyspace_events;
-        subscription_changes.forget_until(*delivered);
+        self.apply_changes(self.ongoing.keyspace_events.delivered);
+        let pending = &mut self.ongoing.keyspace_events.pending;
         if pending.is_empty() {
             pending.shrink_to(RETAINED_PENDING_MAX);
             self.ongoing.keyspace_events.waiting_bytes = 0;

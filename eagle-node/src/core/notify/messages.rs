@@ -3,7 +3,11 @@
 //!
 //! The messages of a transaction share a number, so that no other comes between them. A receiver
 //! delivers them together, once the transaction's [gate](crate::engine::publication_gates) is
-//! settled. A message gets a number of its own if keyspace events may precede it.
+//! settled. Numbers that were taken at different times could order them differently on each core.
+//! So the first message takes one for each core with any subscriber, unless it is the only message.
+//! A client on a further core has subscribed after the transaction, and gets none.
+//!
+//! A message gets a number of its own if keyspace events may precede it.
 
 use std::sync::Arc;
 
@@ -15,7 +19,7 @@ use crate::{
         Core,
         connection::Session,
         moves::pins,
-        notify::tables::{PendingMessage, PendingRun},
+        notify::tables::PendingMessage,
         rpc::{
             events::EVENTS_BYTES_MAX,
             link::ReportRequest,
@@ -31,6 +35,19 @@ use crate::{
 };
 
 impl Core {
+    /// The cores to which a session's message goes.
+    pub(crate) fn message_cores(&mut self, session: &Session, channel: &[u8]) -> Vec<CoreId> {
+        let mut cores = self.subscriber_cores(channel);
+        if session.keys_are_locked()
+            && !self.publishes_events()
+            && let Some(gate) = self.engine.publication_gates.of_transaction(session.conn)
+            && gate.has_all_subscribers
+        {
+            cores.retain(|core| gate.run_of(*core).is_some());
+        }
+        cores
+    }
+
     /// The places of a session's message on these cores. Also passes it on to the other nodes.
     pub(crate) fn place_message(
         &mut self,
@@ -53,16 +70,35 @@ impl Core {
             }
             return numbers.iter().map(|number| MessagePlace::single(*number)).collect();
         }
-        let may_join = !self.publishes_events();
+        let may_join = !self.publishes_events() && !session.publishes_once();
+        let mut reserved = SmallVec::<_, 8>::new();
+        if may_join {
+            reserved.extend(self.broadcasts_for(session).then_some(OTHER_NODES));
+            reserved.extend(self.ongoing.channels.subscriber_cores.cores().iter().copied());
+            // The transaction may subscribe.
+            reserved.extend((!reserved.contains(&self.id)).then_some(self.id));
+        }
         let level = (self.engine.gates_publications())
             .then(|| self.engine.durability_level(session.options.durability));
         let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
-        let numbers = self.shared.publication_numbers(self.cores);
-        let places = gate.add_message(&receivers, may_join, |all| numbers.take(all));
-        if is_broadcast {
-            encode_message(&mut gate.last_run_of(OTHER_NODES).commands, args);
+        if !may_join || receivers.iter().any(|receiver| gate.run_of(*receiver).is_none()) {
+            gate.has_all_subscribers = may_join;
+            reserved.retain(|core| !receivers.contains(core));
+            reserved.extend(receivers.iter().copied());
+            gate.begin_runs(
+                &reserved,
+                &self.shared.publication_numbers(self.cores).take(&reserved),
+            );
         }
-        places
+        let place = |receiver: CoreId| {
+            let run = gate.run_of(receiver).expect("each receiver has one");
+            run.len += 1;
+            if receiver == OTHER_NODES {
+                encode_message(&mut run.commands, args);
+            }
+            MessagePlace { number: run.number, is_in_run: true }
+        };
+        receivers.into_iter().map(place).collect()
     }
 
     /// Publishes a message that no other core needs. Returns the number of its receivers.
@@ -73,12 +109,13 @@ impl Core {
         cores: &[CoreId],
     ) -> u64 {
         let places = self.place_message(session, (kind, args), cores);
-        if cores.is_empty() { 0 } else { self.publish_at(places[0], kind, args) }
+        if cores.is_empty() { 0 } else { self.publish_at(session, places[0], kind, args) }
     }
 
     /// Publishes the message of a client of this core here. Returns the number of its receivers.
     pub(crate) fn publish_at(
         &mut self,
+        session: &Session,
         place: MessagePlace,
         kind: SubscriptionKind,
         args: Args<'_>,
@@ -87,9 +124,19 @@ impl Core {
             return self.deliver_message(place.number, (kind, &args[1]), &args[2], None);
         }
         pins::pin_listeners(self);
-        let message = PendingMessage::new(kind, args, None, None);
-        self.ongoing.keyspace_events.add_message(place, message);
-        self.count_receivers(place.number, (kind, &args[1]))
+        let (to, events) = ((kind, &args[1]), &mut self.ongoing.keyspace_events);
+        let changes = events.subscription_changes.own_changes(
+            session.conn,
+            |kind, name| session.has_subscription(kind, name),
+            to,
+        );
+        let added: i64 = changes.iter().map(|(_, is_added)| if *is_added { 1 } else { -1 }).sum();
+        let own = (!changes.is_empty()).then_some((session.conn, changes));
+        events.add_message(
+            place,
+            PendingMessage { own, ..PendingMessage::new(kind, args, None, None) },
+        );
+        self.count_receivers(place.number, to).saturating_add_signed(added)
     }
 
     /// Serves this core's part of `PUBLISH`. The fourth argument has its place.
@@ -124,30 +171,18 @@ impl Core {
         self.ongoing.keyspace_events.add_message(place, message);
     }
 
-    /// Delivers the messages of a transaction, or passes them on to their later number.
-    pub(super) fn publish_run(&mut self, pending: PendingRun) {
-        let PendingRun { moved: mut all, messages, settled } = pending;
-        let (run, is_lost) = settled.expect("it is due");
-        all.extend(messages);
-        match run.moved_to {
-            Some(number) => self.ongoing.keyspace_events.run(number.get()).moved = all,
-            None => all.into_iter().for_each(|it| self.publish_pending(run.number, it, is_lost)),
-        }
-    }
-
     /// Delivers a message that has waited. The write of a lost one may or may not survive, so its
     /// receivers are closed instead.
     pub(super) fn publish_pending(&mut self, number: u64, pending: PendingMessage, is_lost: bool) {
-        let PendingMessage { kind, args, shared, request } = pending;
-        let (channel, own) = (&args.as_args()[1], &args.as_args()[2]);
+        let PendingMessage { kind, args, shared, request, own } = pending;
+        let to = (kind, &args.as_args()[1]);
+        let mut receivers = self.receivers(number, to);
+        own.into_iter().for_each(|own| receivers.apply(own));
         if is_lost {
-            return self
-                .receivers(number, (kind, channel))
-                .clients()
-                .for_each(|conn| self.kill_client(conn, false));
+            return receivers.clients().for_each(|conn| self.kill_client(conn, false));
         }
-        let message = shared.as_ref().map_or(own, |shared| shared.bytes());
-        let count = self.deliver_message(number, (kind, channel), message, shared.clone());
+        let message = shared.as_ref().map_or(&args.as_args()[2], |shared| shared.bytes());
+        let count = self.deliver_to(&receivers, to, message, shared.clone());
         if let Some(request) = request {
             self.send_report(request, ReportPayload::Counts(vec![count]));
         }

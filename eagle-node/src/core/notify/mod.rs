@@ -6,6 +6,7 @@
 pub(crate) mod cluster_pubsub;
 mod gates;
 pub(crate) mod keyspace_events;
+mod lagging;
 mod messages;
 pub mod monitor;
 pub(crate) mod pubsub;

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use ahash::AHashSet;
 use eagle_resp::{Protocol, Reply, ReplyReferences, pieces::SHARED_LEN_MIN};
 use eagle_shard::{glob, slot::SlotId};
-use smallvec::SmallVec;
 
 use crate::{
     acl::AclUser,
@@ -32,7 +31,7 @@ use crate::{
 };
 
 /// Whether keyspace events may be published on a channel, or on one that the pattern matches.
-fn matches_keyspace_events(kind: SubscriptionKind, name: &[u8]) -> bool {
+pub(super) fn matches_keyspace_events(kind: SubscriptionKind, name: &[u8]) -> bool {
     const PREFIXES: [&[u8]; 2] = [b"__key", b"__subkey"];
     match kind {
         SubscriptionKind::Channel => PREFIXES.iter().any(|prefix| name.starts_with(prefix)),
@@ -85,6 +84,10 @@ impl Session {
         sets.flat_map(|(names, kind)| names.iter().map(move |name| (kind, name.clone())))
     }
 
+    pub(super) fn has_subscription(&self, kind: SubscriptionKind, name: &[u8]) -> bool {
+        self.subscriptions.as_ref().is_some_and(|own| own.has(kind, name))
+    }
+
     /// How many subscriptions of one kind it has.
     pub(crate) fn subscription_count(&self, kind: SubscriptionKind) -> usize {
         self.subscriptions
@@ -99,8 +102,28 @@ impl Core {
         &self.ongoing.channels
     }
 
-    /// Subscribes a client to a channel or pattern.
-    pub(crate) fn subscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
+    /// Subscribes a client to a channel or pattern, or removes that subscription.
+    pub(crate) fn change_subscription(
+        &mut self,
+        session: &mut Session,
+        (kind, name): (SubscriptionKind, &[u8]),
+        is_added: bool,
+        place: ChangePlace,
+    ) {
+        if session.has_subscription(kind, name) == is_added {
+            return;
+        }
+        self.record_change(session.conn, (kind, name), is_added, place);
+        match is_added {
+            true => self.subscribe(session, kind, name),
+            false => self.unsubscribe(session, kind, name),
+        }
+        if place == ChangePlace::Now {
+            self.apply_changes(self.ongoing.keyspace_events.delivered);
+        }
+    }
+
+    fn subscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
         let channels = &mut self.ongoing.channels;
         if session.subscriptions.is_none() {
             channels.subscriber_count += 1;
@@ -109,9 +132,6 @@ impl Core {
             }
         }
         let subscriptions = session.subscriptions.get_or_insert_default();
-        if subscriptions.has(kind, name) {
-            return;
-        }
         let table = &mut channels.tables[kind as usize];
         let name = table
             .get_key_value(name)
@@ -133,17 +153,9 @@ impl Core {
         }
     }
 
-    /// Removes a subscription of a client.
-    pub(super) fn unsubscribe(
-        &mut self,
-        session: &mut Session,
-        kind: SubscriptionKind,
-        name: &[u8],
-    ) {
-        let Some(subscriptions) = &mut session.subscriptions else { return };
-        if !subscriptions.remove(kind, name) {
-            return;
-        }
+    fn unsubscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
+        let subscriptions = session.subscriptions.as_mut().expect("it is subscribed");
+        subscriptions.remove(kind, name);
         let channels = &mut self.ongoing.channels;
         if subscriptions.is_empty() {
             session.subscriptions = None;
@@ -165,7 +177,12 @@ impl Core {
     }
 
     /// Tells publishers that a name was added to this core's tables, or removed.
-    fn update_channel_filter(&mut self, kind: SubscriptionKind, name: &[u8], is_added: bool) {
+    pub(super) fn update_channel_filter(
+        &mut self,
+        kind: SubscriptionKind,
+        name: &[u8],
+        is_added: bool,
+    ) {
         let (channels, change) = (&mut self.ongoing.channels, if is_added { 1 } else { -1 });
         if kind == SubscriptionKind::Pattern {
             if channels.tables[kind as usize].len() == usize::from(is_added) {
@@ -209,9 +226,9 @@ impl Core {
         for (kind, table) in SubscriptionKind::ALL.into_iter().zip(&self.ongoing.channels.tables) {
             let matching = table.iter().filter(|(name, _)| may_match_events(kind, name, lost));
             clients.extend(matching.flat_map(|(_, clients)| clients));
-            let changed = &self.ongoing.keyspace_events.subscription_changes.by_name[kind as usize];
-            let matching = changed.iter().filter(|(name, _)| may_match_events(kind, name, lost));
-            clients.extend(matching.flat_map(|(_, changes)| changes.clients()));
+            let lagging = &self.ongoing.keyspace_events.subscription_changes.lagging[kind as usize];
+            let matching = lagging.iter().filter(|(name, _)| may_match_events(kind, name, lost));
+            clients.extend(matching.flat_map(|(_, lagging)| &lagging.clients));
         }
         self.close_lagging_clients(clients);
     }
@@ -262,56 +279,87 @@ impl Core {
     }
 
     /// Removes all subscriptions of a client, and returns them.
-    pub(crate) fn unsubscribe_all(&mut self, session: &mut Session) -> Vec<Subscription> {
+    pub(crate) fn unsubscribe_all(
+        &mut self,
+        session: &mut Session,
+        place: ChangePlace,
+    ) -> Vec<Subscription> {
         let all: Vec<_> = session.all_subscriptions().collect();
-        all.iter().for_each(|(kind, name)| self.unsubscribe(session, *kind, name));
+        for (kind, name) in &all {
+            self.change_subscription(session, (*kind, name), false, place);
+        }
         all
     }
 
-    /// The clients of this core that get the message with this number.
-    pub(super) fn receivers(
+    /// The patterns that match a channel, and that have subscribers or lag.
+    fn matching_patterns(
         &self,
-        number: u64,
         (kind, channel): (SubscriptionKind, &[u8]),
-    ) -> MessageReceivers {
+    ) -> impl Iterator<Item = &ChannelName> {
         const PATTERNS: usize = SubscriptionKind::Pattern as usize;
-        let tables = &self.ongoing.channels.tables;
-        let changed = &self.ongoing.keyspace_events.subscription_changes.by_name;
-        let subscribers = |kind: usize, name: &[u8], present: Option<&SmallVec<ConnId, 2>>| {
-            let mut clients = present.cloned().unwrap_or_default();
-            if let Some(changes) = changed[kind].get(name) {
-                changes.undo_after(number, &mut clients);
-            }
+        let present = &self.ongoing.channels.tables[PATTERNS];
+        let lagging = self.ongoing.keyspace_events.subscription_changes.lagging[PATTERNS].keys();
+        present.keys().chain(lagging.filter(|it| !present.contains_key(*it))).filter(
+            move |pattern| {
+                kind != SubscriptionKind::Shard
+                    && glob::matches(pattern, channel, glob::MatchCase::Sensitive)
+            },
+        )
+    }
+
+    /// The clients of this core that get the message with this number, which is the next.
+    pub(super) fn receivers(
+        &mut self,
+        number: u64,
+        to: (SubscriptionKind, &[u8]),
+    ) -> MessageReceivers {
+        self.apply_changes(number);
+        let subscribers = |kind: SubscriptionKind, name: &[u8]| {
+            let lagging = &self.ongoing.keyspace_events.subscription_changes.lagging[kind as usize];
+            let clients = lagging.get(name).map(|it| &it.clients);
             clients
+                .or_else(|| self.ongoing.channels.tables[kind as usize].get(name))
+                .cloned()
+                .unwrap_or_default()
         };
-        let present = tables[PATTERNS].iter().map(|(pattern, clients)| (pattern, Some(clients)));
-        let removed = changed[PATTERNS].keys().filter(|it| !tables[PATTERNS].contains_key(*it));
-        let patterns = present.chain(removed.map(|it| (it, None))).filter(|(pattern, _)| {
-            kind != SubscriptionKind::Shard
-                && glob::matches(pattern, channel, glob::MatchCase::Sensitive)
-        });
-        MessageReceivers {
-            by_channel: subscribers(kind as usize, channel, tables[kind as usize].get(channel)),
-            by_pattern: patterns
-                .map(|(name, present)| (name.clone(), subscribers(PATTERNS, name, present)))
-                .collect(),
-        }
+        let of_pattern =
+            |name: &ChannelName| (name.clone(), subscribers(SubscriptionKind::Pattern, name));
+        let by_pattern = self.matching_patterns(to).map(of_pattern).collect();
+        MessageReceivers { by_channel: subscribers(to.0, to.1), by_pattern }
     }
 
+    /// How many will get the message with this number.
     pub(super) fn count_receivers(&self, number: u64, to: (SubscriptionKind, &[u8])) -> u64 {
-        self.receivers(number, to).clients().count() as u64
+        let count = |kind: SubscriptionKind, name: &[u8]| {
+            let lagging = &self.ongoing.keyspace_events.subscription_changes.lagging[kind as usize];
+            lagging
+                .get(name)
+                .map_or_else(|| self.channels().count(kind, name), |it| it.len_at(number) as u64)
+        };
+        let by_pattern = self.matching_patterns(to).map(|it| count(SubscriptionKind::Pattern, it));
+        count(to.0, to.1) + by_pattern.sum::<u64>()
     }
 
-    /// Sends a message to the subscribers on this core. Returns how many times it was sent.
+    /// Sends the next message to the subscribers on this core. Returns how many times it was sent.
     /// `shared` is a copy of it, if one exists.
     pub(super) fn deliver_message(
         &mut self,
         number: u64,
+        to: (SubscriptionKind, &[u8]),
+        message: &[u8],
+        shared: Option<Arc<SharedCopy>>,
+    ) -> u64 {
+        let receivers = self.receivers(number, to);
+        self.deliver_to(&receivers, to, message, shared)
+    }
+
+    pub(super) fn deliver_to(
+        &mut self,
+        receivers: &MessageReceivers,
         (kind, channel): (SubscriptionKind, &[u8]),
         message: &[u8],
         mut shared: Option<Arc<SharedCopy>>,
     ) -> u64 {
-        let receivers = self.receivers(number, (kind, channel));
         let name: &[u8] = if kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut count =
             self.push_to_clients(&receivers.by_channel, &[name, channel], message, &mut shared);

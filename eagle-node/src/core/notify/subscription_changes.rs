@@ -1,137 +1,50 @@
 //! Gives each change of a subscription its place in the [one order](super::keyspace_events).
 //!
 //! The tables of a core change at once, although earlier publications may still be on their way, or
-//! wait for their writes. So the change is remembered until those are delivered, and **a
-//! publication is counted for, and goes to, the clients that were subscribed at its number.**
+//! wait for their writes. Until those are delivered, the name has a second list of subscribers,
+//! which lags behind. So **a publication is counted for, and goes to, the clients that were
+//! subscribed at its number.**
 //!
-//! The confirmation takes a number too. Only that of a transaction cannot, because it is part of
-//! the reply. As in Redis, the transaction's messages then follow that reply.
+//! The confirmation of a change takes a number too. The changes of a transaction are in its reply
+//! instead, and take effect together at its end. Only its own messages see them earlier.
 
 use std::collections::VecDeque;
-
-use ahash::AHashMap;
-use smallvec::SmallVec;
 
 use crate::{
     core::{
         Core,
         connection::Session,
-        notify::tables::{ChannelName, PendingPublication},
+        notify::{
+            lagging::{ByName, LaggingSubscribers},
+            pubsub::matches_keyspace_events,
+            tables::{ChannelName, PendingPublication},
+        },
         rpc::report::SubscriptionKind,
     },
     origin::ConnId,
 };
 
-/// Where a command changes subscriptions.
-#[derive(Clone, Copy, Debug)]
+/// Where subscriptions change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangePlace {
-    /// All earlier publications are delivered.
+    /// The client needs none of the publications that are not delivered yet.
     Now,
-    /// Before the publication with this number. The confirmation is in the transaction's reply.
-    InTransaction(u64),
+    /// At the end of the client's transaction.
+    InTransaction,
     /// At this number, which belongs to the confirmation.
     Numbered(u64),
-}
-
-/// One change of one subscription.
-#[derive(Clone, Copy, Debug)]
-struct SubscriptionChange {
-    /// The number of the first publication that it concerns.
-    first: u64,
-    was_subscribed: bool,
-}
-
-/// The changes of the subscriptions to one name. Those of each client are in ascending order.
-#[derive(Debug, Default)]
-pub(super) struct NameChanges(AHashMap<ConnId, VecDeque<SubscriptionChange>>);
-
-impl NameChanges {
-    /// Turns the present subscribers into those that get the publication with this number.
-    pub(super) fn undo_after(&self, number: u64, clients: &mut SmallVec<ConnId, 2>) {
-        let was_subscribed = |all: &VecDeque<SubscriptionChange>| {
-            all.get(all.partition_point(|it| it.first <= number)).map(|it| it.was_subscribed)
-        };
-        clients.retain(|conn| self.0.get(conn).and_then(was_subscribed).is_none());
-        let earlier = self.0.iter().filter(|(_, all)| was_subscribed(all) == Some(true));
-        clients.extend(earlier.map(|(conn, _)| *conn));
-    }
-
-    pub(super) fn clients(&self) -> impl Iterator<Item = ConnId> {
-        self.0.keys().copied()
-    }
-}
-
-/// The changes on a core that follow a publication which is not delivered yet.
-#[derive(Debug, Default)]
-pub(super) struct SubscriptionChanges {
-    /// For each kind of subscription.
-    pub(super) by_name: [AHashMap<ChannelName, NameChanges>; 3],
-    /// In ascending order.
-    order: VecDeque<(u64, SubscriptionKind, ChannelName, ConnId)>,
-}
-
-impl SubscriptionChanges {
-    /// Forgets those that concern all publications from this number on.
-    pub(super) fn forget_until(&mut self, number: u64) {
-        if self.order.is_empty() {
-            return;
-        }
-        while let Some((_, kind, name, conn)) = self.order.pop_front_if(|it| it.0 <= number) {
-            let names = &mut self.by_name[kind as usize];
-            let NameChanges(clients) = names.get_mut(&name).expect("each change is in both");
-            let changes = clients.get_mut(&conn).expect("each change is in both");
-            changes.pop_front();
-            if changes.is_empty() {
-                clients.remove(&conn);
-            }
-            if clients.is_empty() {
-                names.remove(&name);
-            }
-        }
-        if self.order.is_empty() {
-            *self = Self::default();
-        }
-    }
 }
 
 impl Core {
     /// Places a command that changes subscriptions. One that is [`ChangePlace::Numbered`] must end
     /// with [`Self::confirm_at`].
-    pub(crate) fn place_change(&mut self, session: &mut Session) -> ChangePlace {
-        if self.has_delivered_all() {
-            return ChangePlace::Now;
-        }
-        let numbers = self.shared.publication_numbers(self.cores);
-        if !session.is_in_transaction() {
-            return ChangePlace::Numbered(numbers.take(&[self.id])[0]);
-        }
-        session.order.publications_end = numbers.count(self.id);
-        self.engine.publication_gates.end_runs(session.conn);
-        ChangePlace::InTransaction(session.order.publications_end)
-    }
-
-    /// Adds or removes a subscription there.
-    pub(crate) fn change_subscription(
-        &mut self,
-        session: &mut Session,
-        (kind, name): (SubscriptionKind, &[u8]),
-        is_subscribed: bool,
-        place: ChangePlace,
-    ) {
-        let was_subscribed = session.subscriptions.as_ref().is_some_and(|it| it.has(kind, name));
-        match (was_subscribed, is_subscribed) {
-            (false, true) => self.subscribe(session, kind, name),
-            (true, false) => self.unsubscribe(session, kind, name),
-            _ => return,
-        }
-        if let ChangePlace::InTransaction(first) | ChangePlace::Numbered(first) = place {
-            let (changes, name) =
-                (&mut self.ongoing.keyspace_events.subscription_changes, ChannelName::from(name));
-            let NameChanges(clients) =
-                changes.by_name[kind as usize].entry(name.clone()).or_default();
-            let change = SubscriptionChange { first, was_subscribed };
-            clients.entry(session.conn).or_default().push_back(change);
-            changes.order.push_back((first, kind, name, session.conn));
+    pub(crate) fn place_change(&mut self, session: &Session) -> ChangePlace {
+        if session.is_in_transaction() {
+            ChangePlace::InTransaction
+        } else if self.has_delivered_all() {
+            ChangePlace::Now
+        } else {
+            ChangePlace::Numbered(self.shared.publication_numbers(self.cores).take(&[self.id])[0])
         }
     }
 
@@ -141,5 +54,119 @@ impl Core {
         *self.ongoing.keyspace_events.entry(number) = Some(confirmation);
         session.order.publications_end = number + 1;
         self.stop_for_publications(session);
+    }
+
+    /// Records a change, before the tables get it.
+    pub(super) fn record_change(
+        &mut self,
+        conn: ConnId,
+        (kind, name): (SubscriptionKind, &[u8]),
+        is_added: bool,
+        place: ChangePlace,
+    ) {
+        let changes = &self.ongoing.keyspace_events.subscription_changes;
+        let known = changes.lagging[kind as usize].get_key_value(name).map(|it| it.0.clone());
+        let name = match known {
+            Some(name) => name,
+            None if place == ChangePlace::Now => return,
+            None => self.begin_lag(kind, name.into()),
+        };
+        let changes = &mut self.ongoing.keyspace_events.subscription_changes;
+        let first = match place {
+            ChangePlace::Now => changes.order.back().map_or(0, |(last, _)| *last),
+            ChangePlace::Numbered(number) => number,
+            ChangePlace::InTransaction => {
+                let own = &mut changes.of_transactions.entry(conn).or_default()[kind as usize];
+                let lagging = changes.lagging[kind as usize].get_mut(&name).expect("it has begun");
+                lagging.transactions += usize::from(!own.contains_key(&name));
+                own.entry(name).or_insert(!is_added);
+                return;
+            }
+        };
+        changes.add(first, (kind, name), conn, is_added);
+    }
+
+    /// Gives the changes of a client's transaction their place, after its own messages.
+    #[inline]
+    pub(crate) fn end_subscription_changes(&mut self, session: &mut Session) {
+        if !self.ongoing.keyspace_events.subscription_changes.of_transactions.is_empty() {
+            self.place_transaction_changes(session);
+        }
+    }
+
+    #[cold]
+    fn place_transaction_changes(&mut self, session: &mut Session) {
+        let changes = &mut self.ongoing.keyspace_events.subscription_changes;
+        let Some(own) = changes.of_transactions.remove(&session.conn) else { return };
+        let first = self.shared.publication_numbers(self.cores).count(self.id);
+        for (kind, names) in SubscriptionKind::ALL.into_iter().zip(own) {
+            for (name, was_subscribed) in names {
+                let changes = &mut self.ongoing.keyspace_events.subscription_changes;
+                changes.lagging[kind as usize].get_mut(&name).expect("it lags").transactions -= 1;
+                if session.has_subscription(kind, &name) != was_subscribed {
+                    changes.add(first, (kind, name.clone()), session.conn, !was_subscribed);
+                }
+                self.end_lag_if_settled(kind, &name);
+            }
+        }
+        session.order.publications_end = first;
+        self.stop_for_publications(session);
+        self.apply_changes(self.ongoing.keyspace_events.delivered);
+    }
+
+    /// Applies the changes that concern the publication with this number, which is the next.
+    #[inline]
+    pub(super) fn apply_changes(&mut self, number: u64) {
+        while let changes = &mut self.ongoing.keyspace_events.subscription_changes
+            && let Some((_, (kind, name))) = changes.order.pop_front_if(|it| it.0 <= number)
+        {
+            let lagging = changes.lagging[kind as usize].get_mut(&name).expect("it has a change");
+            let change = lagging.changes.pop_front().expect("each change is in both");
+            match change.is_added {
+                true => lagging.clients.push(change.conn),
+                false => lagging.clients.retain(|conn| *conn != change.conn),
+            }
+            self.end_lag_if_settled(kind, &name);
+        }
+    }
+
+    fn begin_lag(&mut self, kind: SubscriptionKind, name: ChannelName) -> ChannelName {
+        self.announce_lag(kind, &name, true);
+        let present = self.ongoing.channels.tables[kind as usize].get(&name);
+        let clients = present.cloned().unwrap_or_default();
+        let (final_len, changes) = (clients.len(), VecDeque::new());
+        let lagging = LaggingSubscribers { clients, changes, final_len, transactions: 0 };
+        let all = &mut self.ongoing.keyspace_events.subscription_changes.lagging;
+        all[kind as usize].insert(name.clone(), lagging);
+        name
+    }
+
+    fn end_lag_if_settled(&mut self, kind: SubscriptionKind, name: &[u8]) {
+        let changes = &mut self.ongoing.keyspace_events.subscription_changes;
+        let names = &mut changes.lagging[kind as usize];
+        if names.get(name).is_some_and(|it| it.changes.is_empty() && it.transactions == 0) {
+            names.remove(name);
+            if changes.is_empty() {
+                // A burst leaves no memory behind.
+                changes.lagging = ByName::default();
+                changes.order = VecDeque::new();
+            }
+            self.announce_lag(kind, name, false);
+        }
+    }
+
+    /// Publishers send the messages of a name here while it lags. Called before and after that.
+    fn announce_lag(&mut self, kind: SubscriptionKind, name: &[u8], has_begun: bool) {
+        let change = |count: u32| if has_begun { count + 1 } else { count - 1 };
+        if self.ongoing.keyspace_events.subscription_changes.is_empty() {
+            self.shared.subscribers.update(self.id, change);
+        }
+        if matches_keyspace_events(kind, name) {
+            self.shared.keyspace_subscribers.update(self.id, change);
+        }
+        match kind {
+            SubscriptionKind::Pattern => self.shared.wildcard_subscribers.update(self.id, change),
+            _ => self.update_channel_filter(kind, name, has_begun),
+        }
     }
 }

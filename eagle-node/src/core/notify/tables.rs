@@ -18,10 +18,10 @@ use smallvec::SmallVec;
 use crate::{
     config::NotifyFlags,
     core::{
-        notify::subscription_changes::SubscriptionChanges,
+        notify::lagging::{OwnChanges, SubscriptionChanges},
         rpc::{events::PeerEvents, link::ReportRequest, report::SubscriptionKind},
     },
-    engine::publication_gates::{MessagePlace, MessageRun},
+    engine::publication_gates::MessagePlace,
     origin::{ClientId, ConnId, CoreId},
     shared::{
         client_memory::SharedCopy,
@@ -64,13 +64,9 @@ impl ClientSubscriptions {
         self.names[kind as usize].insert(name);
     }
 
-    /// Returns whether the subscription existed.
-    pub(super) fn remove(&mut self, kind: SubscriptionKind, name: &[u8]) -> bool {
-        let existed = self.names[kind as usize].remove(name);
-        if existed {
-            self.bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
-        }
-        existed
+    pub(super) fn remove(&mut self, kind: SubscriptionKind, name: &[u8]) {
+        self.names[kind as usize].remove(name);
+        self.bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
     }
 
     /// Memory in bytes, as if no other client had subscribed to the same names.
@@ -271,7 +267,7 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 pub(super) enum PendingPublication {
     Event(GateId, KeyEvent, DbId, Box<[u8]>),
     Message(Box<PendingMessage>),
-    Run(Box<PendingRun>),
+    Run(PendingRun),
     /// The reply to a `SUBSCRIBE` or `UNSUBSCRIBE`.
     Confirmation(ConnId, Vec<u8>),
     /// An event whose write was not acknowledged.
@@ -281,11 +277,10 @@ pub(super) enum PendingPublication {
 /// The messages of a transaction that share a number, as far as they have arrived.
 #[derive(Debug, Default)]
 pub(super) struct PendingRun {
-    /// Those that have moved here from an earlier number.
-    pub(super) moved: Vec<PendingMessage>,
     pub(super) messages: Vec<PendingMessage>,
-    /// What their gate has reported, once it is settled, and whether it is lost.
-    pub(super) settled: Option<(MessageRun, bool)>,
+    /// How many there are, once their gate is settled.
+    pub(super) len: Option<u64>,
+    pub(super) is_lost: bool,
 }
 
 /// A `PUBLISH` that waits.
@@ -296,6 +291,8 @@ pub(super) struct PendingMessage {
     pub(super) shared: Option<Arc<SharedCopy>>,
     /// Gets the number of receivers, unless that was counted when it arrived.
     pub(super) request: Option<ReportRequest>,
+    /// Its publisher, if that is on this core, and has changed subscriptions in its transaction.
+    pub(super) own: Option<(ConnId, OwnChanges)>,
 }
 
 impl PendingMessage {
@@ -305,7 +302,7 @@ impl PendingMessage {
         shared: Option<Arc<SharedCopy>>,
         request: Option<ReportRequest>,
     ) -> Self {
-        Self { kind, args: args.into(), shared, request }
+        Self { kind, args: args.into(), shared, request, own: None }
     }
 }
 
@@ -317,6 +314,24 @@ pub(super) struct MessageReceivers {
 }
 
 impl MessageReceivers {
+    /// Applies the changes that the publisher's transaction had made before the message.
+    pub(super) fn apply(&mut self, (conn, changes): (ConnId, OwnChanges)) {
+        for ((kind, name), is_added) in changes {
+            let clients = if kind == SubscriptionKind::Pattern {
+                let at = self.by_pattern.iter().position(|(pattern, _)| *pattern == name);
+                let at = at.unwrap_or_else(|| {
+                    self.by_pattern.push((name, SmallVec::new()));
+                    self.by_pattern.len() - 1
+                });
+                &mut self.by_pattern[at].1
+            } else {
+                &mut self.by_channel
+            };
+            clients.retain(|client| *client != conn);
+            clients.extend(is_added.then_some(conn));
+        }
+    }
+
     /// Each client, once for each of its subscriptions.
     pub(super) fn clients(&self) -> impl Iterator<Item = ConnId> {
         let by_pattern = self.by_pattern.iter().flat_map(|(_, clients)| clients);
@@ -409,9 +424,7 @@ impl KeyspaceEvents {
             PendingPublication::Event((core, gate), ..) => {
                 *gate <= self.settled.get(core.index()).copied().unwrap_or(0)
             }
-            PendingPublication::Run(run) => {
-                run.settled.is_some_and(|(settled, _)| settled.len == run.messages.len() as u64)
-            }
+            PendingPublication::Run(run) => run.len == Some(run.messages.len() as u64),
             PendingPublication::Message(_)
             | PendingPublication::Confirmation(..)
             | PendingPublication::Dropped => true,

@@ -10,7 +10,6 @@ use std::ops::Range;
 use eagle_shard::{call::DbId, keyspace::change::KeyEvent};
 
 use crate::{
-    engine::publication_gates::MessageRun,
     origin::{ClientId, ConnId},
     shared::moves::MovePin,
 };
@@ -27,8 +26,8 @@ pub(crate) enum PeerEvent {
     Keyspace(u64, KeyEvent, u64),
     /// The sender's gates up to this one are settled. If it is lost, nobody may get what it holds.
     GateSettled { number: u64, is_lost: bool },
-    /// The gate of these messages is settled. They may still be on their way.
-    MessagesSettled { run: MessageRun, is_lost: bool },
+    /// The gate of so many messages with this number is settled. They may still be on their way.
+    MessagesSettled { number: u64, len: u64, is_lost: bool },
     /// Lines for `MONITOR` clients, in place of a key.
     MonitorLines,
     /// A client's cached copy of the key is stale. The last field is the client that changed the

@@ -335,7 +335,7 @@ impl Core {
             if let (Some(kind), Some(places)) = (message, &places) {
                 // Messages that only this core needs must not overtake it.
                 if *core == self.id && places[part].is_in_run {
-                    let count = self.publish_at(places[part], kind, args);
+                    let count = self.publish_at(session, places[part], kind, args);
                     let fan_out = &mut self.ongoing.fan_outs[fan_out as usize];
                     fan_out.merge_arg = count as i64;
                     fan_out.pending_responses -= 1;

@@ -33,7 +33,7 @@ use eagle_shard::{
     command::{DEL, args::database},
     memory::admission::WriteRefusal,
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandSpec, DatabaseAccess},
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandSpec, DatabaseAccess},
 };
 
 use crate::{
@@ -107,6 +107,8 @@ pub(crate) struct MultiState {
     channel_slots: Vec<SlotId>,
     /// One of them marks a place among a subscriber's messages, and has not waited for those yet.
     follows_publications: bool,
+    /// How many of them publish. A script counts twice, because it may do so several times.
+    publishers: usize,
     /// A request was refused, so `EXEC` runs nothing.
     is_dirty: bool,
     /// The transaction that the client was queueing when this one began to wait for earlier writes.
@@ -252,6 +254,8 @@ impl Core {
                 let channels = spec.shard_channels.iter().flat_map(|range| range.indices(args));
                 transaction.channel_slots.extend(channels.map(|at| SlotId::of(&args[at])));
             }
+            transaction.publishers += usize::from(spec.channels == ChannelArgs::One)
+                + 2 * usize::from(spec.group == CommandGroup::Scripting);
             transaction.follows_publications |= spec.allowed_when_subscribed;
             if linked::announce(self, spec, args) {
                 transaction.contents.needs |= TransactionNeeds::NEW_LINK;
@@ -617,7 +621,7 @@ impl Core {
         session.replies.count_errors(&mut self.metrics.stats);
         remove_multi_state(self, session, now);
         session.clear_caching_flag(None);
-        self.stop_for_publications(session);
+        self.end_subscription_changes(session);
         self.sessions.continue_session(session);
     }
 

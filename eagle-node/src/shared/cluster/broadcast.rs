@@ -109,8 +109,8 @@ mod tests {
 
     #[test]
     fn messages_leave_by_their_numbers() {
-        // Two cores have published while a transaction waited for its sync. It has moved from
-        // number 0 to 1.
+        // Two cores have published while a transaction waited for its sync. An earlier one had
+        // taken number 0, and had no message for other nodes.
         let mut order = BroadcastOrder::default();
         order.add(batch(&[(3, "d"), (4, "e"), (7, "h")]));
         order.add(batch(&[(2, "c"), (5, "f")]));

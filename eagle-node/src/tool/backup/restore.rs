@@ -74,19 +74,7 @@ impl RestoreArgs {
                 .inspect(|summary| report(summary, part.target, catalog, terminal))
         };
         let Some(dir) = &self.dir else {
-            let mut target = LiveTarget::connect(&self.live, terminal)?;
-            for part in &plan {
-                let dir = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir()?;
-                let until_ms = restore_part(part, dir.path())?.until_ms;
-                if let (RestoreTarget::Position(at), false) = (self.target(), self.all_keys) {
-                    let start = (at, until_ms);
-                    target.undo =
-                        Some(UndoScope::read(reader, catalog, start, self.through, terminal)?);
-                }
-                copy_data(dir.path(), &mut target)?;
-            }
-            target.report();
-            return Ok(());
+            return self.restore_into_server(reader, catalog, &plan, &restore_part, terminal);
         };
         fs::create_dir_all(dir)?;
         let entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
@@ -123,6 +111,29 @@ impl RestoreArgs {
         for (number, slots) in folders.iter().flat_map(|(node, _)| &node.slots).enumerate() {
             terminal.print(&format!("{}/{number} has the slots {}", dir.display(), slots.owned))?;
         }
+        Ok(())
+    }
+
+    fn restore_into_server(
+        &self,
+        reader: BackupReader<'_>,
+        catalog: &BackupCatalog,
+        plan: &[GroupRestore],
+        restore_part: &impl Fn(&GroupRestore, &Path) -> Result<RestoreSummary, BackupError>,
+        terminal: &ToolOutput,
+    ) -> Result<(), BackupError> {
+        let mut target = LiveTarget::connect(&self.live, terminal)?;
+        for part in plan {
+            let dir = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir()?;
+            let until_ms = restore_part(part, dir.path())?.until_ms;
+            if let (RestoreTarget::Position(at), false) = (self.target(), self.all_keys) {
+                let start = (at, until_ms);
+                target.undo =
+                    Some(UndoScope::read(reader, catalog, start, self.through, terminal)?);
+            }
+            copy_data(dir.path(), &mut target)?;
+        }
+        target.report();
         Ok(())
     }
 

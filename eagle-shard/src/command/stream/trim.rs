@@ -76,6 +76,8 @@ pub(super) struct TrimSpec {
     is_approx: bool,
     /// `LIMIT`: the maximum number of entries to trim. 0 means no limit.
     limit: Option<usize>,
+    /// As in Redis, `~` with `ACKED` or `DELREF` also trims within a node.
+    splits_nodes: bool,
 }
 
 /// An entry that is about to be added: its ID, and its fields and values.
@@ -210,7 +212,12 @@ impl<'a> TrimOptions<'a> {
             TrimKeyword::MinId => TrimStrategy::MinId(ids::parse(threshold, 0)?),
             _ => TrimStrategy::MaxLen(non_negative(threshold, NEGATIVE_LENGTH)?),
         };
-        self.trim = Some(TrimSpec { strategy, is_approx: &values[0] == b"~", limit: None });
+        self.trim = Some(TrimSpec {
+            strategy,
+            is_approx: &values[0] == b"~",
+            limit: None,
+            splits_nodes: false,
+        });
         Ok(())
     }
 
@@ -244,7 +251,8 @@ impl<'a> TrimOptions<'a> {
             None if !is_xadd => Err(MISSING_STRATEGY),
             _ if limit.is_some() && !is_approx => Err(EXACT_LIMIT),
             trim => {
-                trim.iter_mut().for_each(|trim| trim.limit = limit);
+                let splits_nodes = self.policy != RefPolicy::KeepRef;
+                *trim = trim.map(|trim| TrimSpec { limit, splits_nodes, ..trim });
                 Ok(self)
             }
         }
@@ -312,7 +320,7 @@ impl TrimSpec {
             || count.is_multiple_of(CHECK_INTERVAL)
             || count == len
             || limits.entries_max > 0 && count >= limits.entries_max;
-        if new.is_some() && !is_due {
+        if new.is_some() && !is_due && !self.splits_nodes {
             return 0;
         }
         let default_limit = match limits.entries_max {
@@ -323,6 +331,9 @@ impl TrimSpec {
             0 => count,
             limit => limit.min(count),
         };
+        if self.splits_nodes && entries_limit == count {
+            return count;
+        }
         whole_nodes(stream, new, limits, entries_limit)
     }
 }

@@ -37,7 +37,12 @@ const NODE_LAYERS: Layers = Layers {
         &["core::transaction::key_analysis", "core::transaction::split"],
         &["core::transaction::script_cache", "core::order::state"],
         &["core::rpc"],
-        &["core::notify::tables", "core::blocked::pause_state", "core::replication"],
+        &[
+            "core::notify::tables",
+            "core::notify::lagging",
+            "core::blocked::pause_state",
+            "core::replication",
+        ],
         // These call each other through `Core`.
         &[
             "core",

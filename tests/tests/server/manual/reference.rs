@@ -21,7 +21,7 @@ const MARK: &str = "<!-- The rest of this page is written by deploy/generate.sh.
 
 /// Headings, each with the prefixes of its metrics after `eagle_`. The first match applies.
 const METRIC_GROUPS: [(&str, &str); 10] = [
-    ("Server", "build feature state shards tls command"),
+    ("Server", "build feature state condition shards tls command traffic"),
     ("Keys and memory", "keys expir evicted memory index tables"),
     ("Threads", "core lent direct pipeline search moved shipped"),
     ("Persistence", "extent log compacted pool commit sync disk_free disk_size"),

@@ -402,7 +402,8 @@ impl Core {
             let context = meta.with_args(fan_out.args.as_args(), now);
             let is_partial =
                 multi_step.plan.is_none() && state.locks.shards.len() < usize::from(self.cores);
-            if is_partial && meta.spec.writes() {
+            // One that was refused may have only some of its locks.
+            if is_partial && meta.spec.writes() && !reply.starts_with(b"-") {
                 // Replicas have different shards, so they need a full sync.
                 self.shared.replicas.force_full_sync();
             } else {

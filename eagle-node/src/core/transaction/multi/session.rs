@@ -133,6 +133,11 @@ impl Session {
         self.is_in_transaction() || self.acts_for_lock_holder()
     }
 
+    /// Whether its transaction is known to have a single `PUBLISH`.
+    pub(crate) fn publishes_once(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|it| it.is_exec() && it.publishers == 1)
+    }
+
     /// The scope of its next command.
     #[inline]
     pub(crate) fn scope(&self) -> RequestScope {
