@@ -9,7 +9,7 @@ use crate::{
     core::{
         Core,
         blocked::unblock::UnblockMode,
-        connection::{CloseState, Session, connection_span, table::SessionTable},
+        connection::{CloseState, connection_span, table::SessionTable},
         dispatch,
         metrics::traffic::TrafficTable,
         moves,
@@ -22,7 +22,7 @@ use crate::{
 impl Session {
     /// Adds what it has done since the last call to a table.
     pub(super) fn count_traffic(&mut self, table: &mut TrafficTable) {
-        let (own, errors) = (&mut self.activity, self.replies.error_count);
+        let (errors, own) = (self.client_replies().error_count, &mut self.activity);
         let totals = [1, own.commands, own.call_ns / 1000, own.bytes_in, own.bytes_out, errors];
         // A new connection may not have logged in yet.
         if totals == own.counted || own.commands + errors == 0 {

@@ -175,13 +175,14 @@ impl Core {
     /// receivers are closed instead.
     pub(super) fn publish_pending(&mut self, number: u64, pending: PendingMessage, is_lost: bool) {
         let PendingMessage { kind, args, shared, request, own } = pending;
-        let to = (kind, &args.as_args()[1]);
+        let args = args.as_args();
+        let to = (kind, &args[1]);
         let mut receivers = self.receivers(number, to);
         own.into_iter().for_each(|own| receivers.apply(own));
         if is_lost {
             return receivers.clients().for_each(|conn| self.kill_client(conn, false));
         }
-        let message = shared.as_ref().map_or(&args.as_args()[2], |shared| shared.bytes());
+        let message = shared.as_ref().map_or(&args[2], |shared| shared.bytes());
         let count = self.deliver_to(&receivers, to, message, shared.clone());
         if let Some(request) = request {
             self.send_report(request, ReportPayload::Counts(vec![count]));
