@@ -578,7 +578,7 @@ impl Core {
         if row.spec.allowed_when_subscribed
             && !needs_replies
             && session.is_subscriber()
-            && self.waits_as_subscriber(session, row.spec.name == "reset")
+            && self.waits_as_subscriber(session, row)
         {
             return true;
         }

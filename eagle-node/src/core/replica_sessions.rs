@@ -10,7 +10,7 @@ use crate::{
         replication::{ReplicaHandshake, SyncRequest},
     },
     origin::{ClientId, ConnId, PeerAddr, TurnTime},
-    shared::replication::replicas::CopyState,
+    shared::replication::replicas::{CopyState, RefusalStage},
 };
 
 impl Session {
@@ -106,7 +106,11 @@ impl Core {
             let before = std::mem::replace(&mut self.engine.copy_state, state);
             if before != state {
                 self.engine.has_begun_refusing = state == CopyState::Refusing;
-                replicas.set_closed_writers(self.id, false);
+                let stage = match state {
+                    CopyState::Refusing => RefusalStage::Refusing,
+                    CopyState::Normal | CopyState::Syncing => RefusalStage::Accepting,
+                };
+                replicas.set_refusal_stage(self.id, stage);
             }
             if generation > 0 {
                 let is_single_copy = self.engine.copy_state == CopyState::Syncing;
@@ -120,7 +124,9 @@ impl Core {
     /// would otherwise wait until one is repaired, and never see the error.
     #[inline]
     pub(crate) fn close_unreplicated_writers(&mut self) {
-        if std::mem::take(&mut self.engine.has_begun_refusing) {
+        if self.engine.has_begun_refusing
+            && self.shared.replicas.is_refusal_at(RefusalStage::Refusing)
+        {
             self.close_waiting_writers();
         }
     }
@@ -138,7 +144,8 @@ impl Core {
         for conn in Vec::from_iter(self.sessions().filter(waits).map(|session| session.conn)) {
             self.kill_client(conn, false);
         }
-        self.shared.replicas.set_closed_writers(self.id, true);
+        self.engine.has_begun_refusing = false;
+        self.shared.replicas.set_refusal_stage(self.id, RefusalStage::Closed);
     }
 
     /// Closes the sessions of a link to the group's source, unless the node follows that.

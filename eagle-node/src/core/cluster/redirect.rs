@@ -244,8 +244,10 @@ impl SlotView {
             && start_us > 0
             && view.topology.nodes().any(|node| node.id != view.me)
         {
-            // Nobody replaces it. Only a change of the users waits for it, for a whole timeout.
-            self.lease_until_us = start_us.saturating_add(lease_us.saturating_mul(2));
+            // Nobody replaces it. Only a change of the users waits for it, for the timeout that the
+            // other nodes know of.
+            let announced_ms = view.topology.announced_timeout_ms(view.me).unwrap_or(u64::MAX);
+            self.lease_until_us = start_us + config.failover_timeout_ms().min(announced_ms) * 1000;
         }
     }
 

@@ -24,6 +24,7 @@ use smallvec::SmallVec;
 use crate::{
     core::{
         Core,
+        call::NodeHandler,
         connection::{Session, StopReason},
         moves::pins,
         notify::{subscription_changes::ChangePlace, tables::PendingPublication},
@@ -37,6 +38,7 @@ use crate::{
         request::RequestMeta,
     },
     origin::{ClientId, CoreId},
+    table::CommandRow,
 };
 
 /// For how many pending events a core keeps space after a burst.
@@ -162,11 +164,11 @@ impl Core {
         self.stop_for_publications(session)
     }
 
-    /// The same for `PING`, `QUIT` and `RESET` of a subscriber, which wait once. `RESET` first ends
-    /// the subscriptions, because the client gets no further message after it.
+    /// The same for `PING`, `QUIT` and `RESET` of a subscriber, which wait once. The last two first
+    /// end its subscriptions, so that no further message is counted for it.
     #[cold]
-    pub(crate) fn waits_as_subscriber(&mut self, session: &mut Session, is_reset: bool) -> bool {
-        if is_reset {
+    pub(crate) fn waits_as_subscriber(&mut self, session: &mut Session, row: &CommandRow) -> bool {
+        if matches!(self.handler_of(row), Some(NodeHandler::LocalUnqueued(_))) {
             let ChangePlace::Numbered(number) = self.place_change(session) else { return false };
             self.unsubscribe_all(session, ChangePlace::Numbered(number));
             self.confirm_at(session, number, Vec::new());

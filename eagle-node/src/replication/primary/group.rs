@@ -33,7 +33,7 @@ use crate::{
         SharedState,
         cluster::{ClusterView, PoolState},
         heartbeat::ServiceFault,
-        replication::replicas::CopyState,
+        replication::replicas::{CopyState, RefusalStage},
     },
     topology::NodeId,
 };
@@ -338,8 +338,8 @@ impl ReplicationSource {
         }
         // Otherwise a transaction would keep its locks, and so prevent the snapshot that a replica
         // needs.
-        let is_abandoned =
-            state == CopyState::Refusing && self.shared.replicas.has_closed_all_writers();
+        let is_abandoned = state == CopyState::Refusing
+            && self.shared.replicas.is_refusal_at(RefusalStage::Closed);
         replicas > 1 && !is_abandoned
     }
 

@@ -156,8 +156,8 @@ pub struct ReplicaRegistry {
     in_sync_count: AtomicUsize,
     /// A [`CopyState`].
     copy_state: AtomicU8,
-    /// For each core: it refuses writes, and has closed the clients that awaited a replica.
-    has_closed_writers: Box<[AtomicBool]>,
+    /// For each core, a [`RefusalStage`].
+    refusal_stages: Box<[AtomicU8]>,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
     pub full_syncs: AtomicU64,
@@ -179,6 +179,18 @@ pub enum CopyState {
     Syncing,
     /// None of several replicas is in sync, so it refuses them.
     Refusing,
+}
+
+/// How far a core has acted on [`CopyState::Refusing`]. No core begins a stage before all have
+/// reached the previous one, because a client's write may run on any core.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RefusalStage {
+    Accepting,
+    /// It begins no further write.
+    Refusing,
+    /// It has closed each client whose write had begun. Once all have, nobody can get a reply that
+    /// only one disk backs, so those writes need not wait any more.
+    Closed,
 }
 
 impl Default for ReplicaRegistry {
@@ -209,7 +221,7 @@ impl Default for ReplicaRegistry {
             synced_batch: Box::default(),
             in_sync_count: AtomicUsize::default(),
             copy_state: AtomicU8::default(),
-            has_closed_writers: Box::default(),
+            refusal_stages: Box::default(),
             list: RcuCell::new(Arc::default()),
             full_syncs: AtomicU64::default(),
             partial_resyncs: AtomicU64::default(),
@@ -234,8 +246,8 @@ impl ReplicaRegistry {
     #[must_use]
     pub fn new(cores: u16) -> Self {
         let zeros = || (0..cores).map(|_| AtomicU64::new(0)).collect();
-        let has_closed_writers = (0..cores).map(|_| AtomicBool::new(false)).collect();
-        Self { acked_batch: zeros(), synced_batch: zeros(), has_closed_writers, ..Self::default() }
+        let refusal_stages = (0..cores).map(|_| AtomicU8::new(0)).collect();
+        Self { acked_batch: zeros(), synced_batch: zeros(), refusal_stages, ..Self::default() }
     }
 
     /// The generation in which replies started to wait for in-sync replicas; 0 if they do not wait.
@@ -304,15 +316,14 @@ impl ReplicaRegistry {
         has_changed
     }
 
-    /// Whether no client can get a reply to a write, because all cores refuse new ones, and have
-    /// closed the clients of the others.
-    pub(crate) fn has_closed_all_writers(&self) -> bool {
-        self.has_closed_writers.iter().all(|core| core.load(Ordering::SeqCst))
+    /// Whether all cores have reached this stage.
+    pub(crate) fn is_refusal_at(&self, stage: RefusalStage) -> bool {
+        self.refusal_stages.iter().all(|core| core.load(Ordering::SeqCst) >= stage as u8)
     }
 
-    pub(crate) fn set_closed_writers(&self, core: CoreId, has_closed: bool) {
-        if let Some(flag) = self.has_closed_writers.get(core.index()) {
-            flag.store(has_closed, Ordering::SeqCst);
+    pub(crate) fn set_refusal_stage(&self, core: CoreId, stage: RefusalStage) {
+        if let Some(own) = self.refusal_stages.get(core.index()) {
+            own.store(stage as u8, Ordering::SeqCst);
         }
     }
 

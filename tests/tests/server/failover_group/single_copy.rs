@@ -22,8 +22,8 @@ fn a_group_of_three_refuses_writes_without_a_replica() {
     assert_eq!(replies.last(), Some(&None), "the last write has waited in vain");
     assert!(refusal.contains("single-copy-writes yes"), "{refusal}");
     // Neither reads nor the snapshot for a replica may wait for the last writes.
-    assert!(group.call(0, "DBSIZE").parse::<u32>().is_ok());
-    assert_eq!(group.call(0, "EXISTS other"), "0");
+    group.wait_for("a read", || group.call(0, "DBSIZE").parse::<u32>().ok());
+    group.wait_for_reply(0, "EXISTS other", "0");
     assert_eq!(group.call(0, "CONFIG SET single-copy-writes yes"), "OK");
     group.wait_for_reply(0, "SET other 1", "OK");
 }
