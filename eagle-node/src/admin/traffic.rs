@@ -33,8 +33,11 @@ pub(super) fn write(table: &TrafficTable, exposition: &mut MetricsWriter) {
     for (nth, (name, help, unit)) in METRICS.into_iter().enumerate() {
         let help = format!("{help}, by user, client name or address.");
         let mut family = exposition.counters(name, &help);
+        let total: u64 = reports[0].1.iter().map(|(_, traffic)| traffic.counts[nth]).sum();
+        family.add(&[("by", "all"), ("client", "")], total as f64 / unit);
         for (kind, rows) in &reports {
-            for (client, traffic) in rows {
+            // The rest would shrink when a client gets its own row, and look like a reset.
+            for (client, traffic) in rows.iter().filter(|(client, _)| !client.is_empty()) {
                 let labels = [("by", kind.name()), ("client", *client)];
                 family.add(&labels, traffic.counts[nth] as f64 / unit);
             }

@@ -62,7 +62,7 @@ pub(crate) struct StoredTimeline {
     /// These three come from its claims.
     pub(super) order_ms: u64,
     pub(crate) data_set: Option<DataSetId>,
-    parent: Option<ParentLink>,
+    pub(crate) parent: Option<ParentLink>,
 }
 
 /// The timelines of a backup, by group and then oldest first.

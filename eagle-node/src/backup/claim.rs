@@ -45,7 +45,7 @@ pub(super) enum ClaimKind {
 
 /// Where a timeline without a first snapshot branches off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ParentLink {
+pub(crate) struct ParentLink {
     pub(super) timeline: TimelineId,
     /// The parent's last segment before the branch, and the replication offset after it.
     pub(super) sequence: u64,

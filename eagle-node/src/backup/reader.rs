@@ -12,6 +12,7 @@ use eagle_resp::{OwnedArgs, number::parse_u64};
 use eagle_shard::{
     command::args::is_keyword,
     rdb::snapshot::{KeyContent, RdbError, RdbItem, RdbParser},
+    spec::KeyFlags,
 };
 
 use super::{
@@ -162,10 +163,20 @@ impl RecordedWrite<'_> {
     }
 
     pub(crate) fn keys(&self) -> Vec<&[u8]> {
+        self.keys_except(KeyFlags::empty())
+    }
+
+    /// Its keys, except those that it only reads.
+    pub(crate) fn written_keys(&self) -> Vec<&[u8]> {
+        self.keys_except(KeyFlags::RO)
+    }
+
+    fn keys_except(&self, access: KeyFlags) -> Vec<&[u8]> {
         let argv: Vec<&[u8]> = iter_args(self.request).collect();
         let args: OwnedArgs = argv.iter().copied().collect();
         let FoundCommand::Command(command) = table::find(args.as_args()) else { return Vec::new() };
-        command.spec.key_indices(args.as_args()).map(|at| argv[at]).collect()
+        let specs = command.spec.keys.iter().filter(|spec| !spec.access.intersects(access));
+        specs.flat_map(|spec| spec.indices(args.as_args())).map(|at| argv[at]).collect()
     }
 }
 

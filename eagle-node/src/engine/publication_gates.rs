@@ -18,7 +18,10 @@ use super::{
     ShardEngine,
     durability::commit_gate::{DurabilityLevel, DurablePosition},
 };
-use crate::origin::{ClientId, ConnId, CoreId};
+use crate::{
+    origin::{ClientId, ConnId, CoreId},
+    shared::moves::MovePin,
+};
 
 /// What must end before the position of a gate is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +62,8 @@ pub(crate) struct PublicationGate {
     last_run: usize,
     /// Those cover each core that had a subscriber then.
     pub(crate) has_all_subscribers: bool,
+    /// Keeps the subscribers on those cores.
+    pub(crate) pin: Option<MovePin>,
 }
 
 /// The messages of a transaction that have the same number on a receiver.
@@ -155,6 +160,7 @@ impl PublicationGates {
                 runs: Vec::new(),
                 last_run: 0,
                 has_all_subscribers: false,
+                pin: None,
             });
             self.open.push((owner, number));
             number

@@ -235,6 +235,18 @@ fn a_transaction_gets_its_messages_from_before_it_has_unsubscribed() {
 }
 
 #[test]
+fn a_transaction_gets_the_events_of_its_writes_while_it_is_subscribed() {
+    // Only the second write lies between the two changes.
+    let node = node_with_events("E$");
+    let mut client = RawClient::connect(node.address());
+    let lines = "SET a 1\r\nSUBSCRIBE __keyevent@0__:set\r\nSET b 1\r\nUNSUBSCRIBE\r\nSET c 1";
+    client.write(format!("MULTI\r\n{lines}\r\nEXEC\r\nPING\r\n").as_bytes()).expect("it reads");
+    (0..7).for_each(|_| drop(client.reply().expect("a reply")));
+    assert_eq!(next(&mut client), ["message", "b"]);
+    assert_eq!(text(&client.reply().expect("a reply")), "PONG");
+}
+
+#[test]
 fn a_transaction_of_a_subscriber_follows_a_message_that_is_held_back() {
     // A script that has published holds its message until it is busy, which is after the `EXEC`.
     for command in ["PING", "UNSUBSCRIBE"] {

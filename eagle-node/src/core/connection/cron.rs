@@ -135,6 +135,17 @@ impl Core {
     /// Closes a connection whose replies have all been sent.
     fn close_finished_session(&mut self, conn: ConnId, actions: &mut CoreActions) {
         let session = self.sessions.all.get_mut(conn).expect("it is being flushed");
+        if session.socket.is_eof && session.is_subscriber() {
+            // It has only closed its own direction, and gets the messages up to now.
+            if !std::mem::replace(&mut session.order.has_awaited_publications, true) {
+                session.order.publications_end =
+                    self.shared.publication_numbers(self.cores).count(self.id);
+            }
+            if self.ongoing.keyspace_events.add_waiter(session.order.publications_end, conn) {
+                session.stop_reason = StopReason::AwaitsPublications;
+                return;
+            }
+        }
         let is_error = session.close_state == CloseState::AfterError;
         if is_error && !session.socket.is_eof {
             // It does not count as a client while it reads its last reply.

@@ -94,12 +94,6 @@ impl Core {
             session.socket.is_eof = true;
             self.sessions.mark_for_flush(conn);
             self.unblock_on_eof(conn);
-            // A subscriber gets the messages that were published until now.
-            self.update_session(conn, |core, session| {
-                if session.is_subscriber() && !session.is_in_transaction() {
-                    core.waits_for_publications(session);
-                }
-            });
         }
     }
 

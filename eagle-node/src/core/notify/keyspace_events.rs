@@ -194,8 +194,7 @@ impl Core {
             && matches!(session.stop_reason, StopReason::None | StopReason::AwaitsPublications)
         {
             session.stop_reason = StopReason::AwaitsPublications;
-            let waiter = (session.order.publications_end, session.conn);
-            self.ongoing.keyspace_events.waiters.insert(waiter);
+            self.ongoing.keyspace_events.add_waiter(session.order.publications_end, session.conn);
         }
         is_owed
     }

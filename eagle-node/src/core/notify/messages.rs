@@ -73,6 +73,8 @@ impl Core {
         let may_join = !self.publishes_events() && !session.publishes_once();
         let mut reserved = SmallVec::<_, 8>::new();
         if may_join {
+            pins::pin_listeners(self);
+            self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
             reserved.extend(self.broadcasts_for(session).then_some(OTHER_NODES));
             reserved.extend(self.ongoing.channels.subscriber_cores.cores().iter().copied());
             // The transaction may subscribe.
@@ -83,6 +85,7 @@ impl Core {
         let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
         if !may_join || receivers.iter().any(|receiver| gate.run_of(*receiver).is_none()) {
             gate.has_all_subscribers = may_join;
+            gate.pin.clone_from(&self.sessions.moves.turn_pin);
             reserved.retain(|core| !receivers.contains(core));
             reserved.extend(receivers.iter().copied());
             gate.begin_runs(

@@ -7,6 +7,7 @@
 //!
 //! The confirmation of a change takes a number too. The changes of a transaction are in its reply
 //! instead, and take effect together at its end. Only its own messages see them earlier.
+//! Keyspace events have no transaction's number, so a change that concerns them applies at once.
 
 use std::collections::VecDeque;
 
@@ -71,16 +72,22 @@ impl Core {
             None if place == ChangePlace::Now => return,
             None => self.begin_lag(kind, name.into()),
         };
+        let concerns_events = matches_keyspace_events(kind, &name)
+            && !self.ongoing.keyspace_events.notify_flags.classes().is_empty();
         let changes = &mut self.ongoing.keyspace_events.subscription_changes;
         let first = match place {
             ChangePlace::Now => changes.order.back().map_or(0, |(last, _)| *last),
             ChangePlace::Numbered(number) => number,
             ChangePlace::InTransaction => {
                 let own = &mut changes.of_transactions.entry(conn).or_default()[kind as usize];
-                let lagging = changes.lagging[kind as usize].get_mut(&name).expect("it has begun");
-                lagging.transactions += usize::from(!own.contains_key(&name));
-                own.entry(name).or_insert(!is_added);
-                return;
+                if concerns_events && !own.contains_key(&name) {
+                    self.shared.publication_numbers(self.cores).count(self.id)
+                } else {
+                    let lagging = changes.lagging[kind as usize].get_mut(&name).expect("it lags");
+                    lagging.transactions += usize::from(!own.contains_key(&name));
+                    own.entry(name).or_insert(!is_added);
+                    return;
+                }
             }
         };
         changes.add(first, (kind, name), conn, is_added);

@@ -431,6 +431,12 @@ impl KeyspaceEvents {
         })
     }
 
+    /// Resumes a client once so many are delivered. Returns false if they are already.
+    pub(crate) fn add_waiter(&mut self, count: u64, conn: ConnId) -> bool {
+        self.waiters.extend((count > self.delivered).then_some((count, conn)));
+        count > self.delivered
+    }
+
     /// Whether any has arrived that is not delivered yet.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()

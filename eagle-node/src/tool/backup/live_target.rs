@@ -275,6 +275,7 @@ impl<'a> LiveTarget<'a> {
             let pattern = quote_argument(pattern.as_encoded_bytes());
             terminal.warn(&format!("No key of the backup matches {pattern} at that time"));
         }
+        self.undo.iter().for_each(|undo| undo.warn_of_definitions(self.args.replace, terminal));
         if self.deleted_later > 0 {
             terminal.warn(&format!(
                 "Keys that later commands have deleted: {}. If those belong to the mistake, give \

@@ -21,7 +21,7 @@ use crate::{
     client::request_parser::iter_args,
 };
 
-const DELETIONS: [&str; 4] = ["DEL", "UNLINK", "FLUSHDB", "FLUSHALL"];
+const DELETIONS: [&str; 5] = ["DEL", "UNLINK", "FLUSHDB", "FLUSHALL", "FT.DROPINDEX"];
 
 /// What some writes have named.
 #[derive(Debug, Default)]
@@ -31,20 +31,33 @@ struct WrittenData {
     has_all_databases: bool,
     has_indexes: bool,
     has_functions: bool,
+    /// The databases to which they have moved keys.
+    destinations: BTreeSet<u64>,
 }
 
 impl WrittenData {
     fn add(&mut self, write: &RecordedWrite<'_>) {
-        let mut args = iter_args(write.request);
-        let name = args.next().unwrap_or_default().to_ascii_uppercase();
+        let argv = Vec::from_iter(iter_args(write.request));
+        let (name, mut db) = (argv[0].to_ascii_uppercase(), write.db);
+        let databases = |from: usize| argv.iter().skip(from).filter_map(|arg| parse_u64(arg));
         match &name[..] {
             b"FLUSHALL" => self.has_all_databases = true,
-            b"FLUSHDB" => drop(self.databases.insert(write.db)),
-            b"SWAPDB" => self.databases.extend(args.filter_map(parse_u64)),
+            b"FLUSHDB" => drop(self.databases.insert(db)),
+            b"SWAPDB" => {
+                self.databases.extend(databases(1));
+                self.destinations.extend(databases(1));
+            }
+            b"MOVE" => self.destinations.extend(databases(2)),
+            b"COPY" => db = databases(3).next_back().unwrap_or(db),
             b"FUNCTION" => self.has_functions = true,
-            _ => self.keys.extend(write.keys().into_iter().map(|key| (write.db, key.to_vec()))),
+            _ => {}
         }
-        self.has_indexes |= name.starts_with(b"FT.") || name.starts_with(b"FLUSH");
+        let keys = write.written_keys();
+        // Indexes are in database 0.
+        self.has_indexes |= name.starts_with(b"FT.") && keys.is_empty()
+            || name == b"FLUSHALL"
+            || name == b"FLUSHDB" && db == 0;
+        self.keys.extend(keys.into_iter().map(|key| (db, key.to_vec())));
     }
 
     fn has(&self, key: &(u64, Vec<u8>)) -> bool {
@@ -58,9 +71,9 @@ pub(super) enum KeyVerdict {
     /// The mistake has not changed it.
     Unaffected,
     Restores,
-    /// It has been written or deleted since, which only `--replace` overrides.
+    /// It has been written since, which only `--replace` overrides.
     WrittenSince,
-    /// Only a later write has deleted it. That may have been part of the mistake.
+    /// A later write has deleted it. That may have been part of the mistake.
     DeletedLater,
 }
 
@@ -95,7 +108,7 @@ impl UndoScope {
             return Err(BackupError::NotCovered("--through must not precede --until".to_owned()));
         }
         let mut scope = Self::default();
-        scan_writes(reader, catalog, &timelines, since_ms, terminal, |unix_ms, write| {
+        let mut visit = |unix_ms, write: &RecordedWrite<'_>| {
             let is_covered = match through {
                 Some(RestoreTarget::Position(end)) => rank(write.position) <= rank(end),
                 Some(RestoreTarget::Time(end_ms)) => unix_ms <= end_ms,
@@ -110,18 +123,55 @@ impl UndoScope {
                 Ordering::Greater => scope.later.add(write),
             }
             Ok(())
+        };
+        // A later timeline may have another clock.
+        let (own, later) = timelines.split_at(1);
+        scan_writes(reader, catalog, own, since_ms, terminal, &mut visit)?;
+        scan_writes(reader, catalog, later, 0, terminal, &mut visit)?;
+        for timeline in later.iter().filter(|it| it.parent.is_none()) {
+            terminal.warn(&format!(
+                "The backup may lack the writes before the timeline {}, so keys that those have \
+                 deleted return too",
+                timeline.id
+            ));
+        }
+        // A slot may have moved since. The flush of another group concerns only its own keys.
+        let others = catalog.timelines.iter().filter(|it| it.id.group != start.timeline.group);
+        let others =
+            Vec::from_iter(others.filter(|it| it.id.group.and(start.timeline.group).is_some()));
+        scan_writes(reader, catalog, &others, since_ms, terminal, |_, write| {
+            scope
+                .later
+                .keys
+                .extend(write.written_keys().iter().map(|key| (write.db, key.to_vec())));
+            Ok(())
         })?;
         Ok(scope)
     }
 
     pub(super) fn judge(&self, db: u64, key: &[u8]) -> KeyVerdict {
-        let key = (db, key.to_vec());
-        let is_deleted = self.later_deletions.has(&key);
-        match self.mistake.has(&key) {
-            true if is_deleted || self.later.has(&key) => KeyVerdict::WrittenSince,
+        let is_in = |data: &WrittenData, db: &u64| data.has(&(*db, key.to_vec()));
+        let is_affected = is_in(&self.mistake, &db);
+        // The mistake may have moved it to another database.
+        let moved = self.mistake.destinations.iter().filter(|_| is_affected);
+        let has = |data| moved.clone().chain([&db]).any(|db| is_in(data, db));
+        match is_affected {
+            _ if has(&self.later_deletions) && !is_in(&self.later, &db) => KeyVerdict::DeletedLater,
+            true if has(&self.later) => KeyVerdict::WrittenSince,
             true => KeyVerdict::Restores,
-            false if is_deleted => KeyVerdict::DeletedLater,
             false => KeyVerdict::Unaffected,
+        }
+    }
+
+    /// Says which definitions it leaves alone, although the mistake may have removed some.
+    pub(super) fn warn_of_definitions(&self, replaces: bool, terminal: &ToolOutput) {
+        for (kind, is_left) in [
+            ("indexes", self.mistake.has_indexes && !self.restores_indexes(replaces)),
+            ("functions", self.mistake.has_functions && !self.restores_functions(replaces)),
+        ] {
+            if is_left {
+                terminal.warn(&format!("Left the {kind}, which a later command has changed"));
+            }
         }
     }
 

@@ -327,13 +327,13 @@ impl TrimSpec {
             0 => TRIM_LIMIT_DEFAULT,
             entries => entries.saturating_mul(TRIM_LIMIT_NODES).min(TRIM_LIMIT_MAX),
         };
-        let entries_limit = match self.limit.unwrap_or(default_limit) {
-            0 => count,
-            limit => limit.min(count),
-        };
-        if self.splits_nodes && entries_limit == count {
+        let limit = Some(self.limit.unwrap_or(default_limit)).filter(|limit| *limit > 0);
+        // The limit must cover the whole node that is split.
+        let reach = len.min(count.saturating_add(limits.entries_max));
+        if self.splits_nodes && limit.is_none_or(|limit| limit >= reach) {
             return count;
         }
+        let entries_limit = limit.unwrap_or(count).min(count);
         whole_nodes(stream, new, limits, entries_limit)
     }
 }

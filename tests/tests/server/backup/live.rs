@@ -61,6 +61,8 @@ fn an_undo_brings_back_only_what_the_mistake_has_removed() {
     let address = server.address();
     run(address, "MSET session 1 order:1 1 order:2 1 order:3 1 order:4 1");
     run(address, "SELECT 1; SET page 1; RPUSH jobs old; FLUSHDB; RPUSH jobs new; LPOP jobs");
+    // This only reads the flushed key.
+    run(address, "SELECT 1; SADD new 1; SUNIONSTORE all page new");
     run(address, "DEL order:1; DEL order:2; SET order:3 2; DEL order:3; DEL session; DEL order:4");
     await_upload(address);
     let positions = |name: &str| {
