@@ -103,14 +103,11 @@ impl Core {
             let replicas = &self.shared.replicas;
             let (acked, synced) = (replicas.acked_batch(self.id), replicas.synced_batch(self.id));
             let state = if generation > 0 { replicas.copy_state() } else { CopyState::Normal };
-            let before = std::mem::replace(&mut self.engine.copy_state, state);
-            if before != state {
-                self.engine.has_begun_refusing = state == CopyState::Refusing;
-                let stage = match state {
-                    CopyState::Refusing => RefusalStage::Refusing,
-                    CopyState::Normal | CopyState::Syncing => RefusalStage::Accepting,
-                };
-                replicas.set_refusal_stage(self.id, stage);
+            self.engine.copy_state = state;
+            let refusal = if state == CopyState::Refusing { replicas.refusal() } else { 0 };
+            if std::mem::replace(&mut self.engine.refusal, refusal) != refusal {
+                self.engine.has_begun_refusing = refusal > 0;
+                replicas.set_refusal_stage(self.id, refusal, RefusalStage::Refusing);
             }
             if generation > 0 {
                 let is_single_copy = self.engine.copy_state == CopyState::Syncing;
@@ -125,7 +122,7 @@ impl Core {
     #[inline]
     pub(crate) fn close_unreplicated_writers(&mut self) {
         if self.engine.has_begun_refusing
-            && self.shared.replicas.is_refusal_at(RefusalStage::Refusing)
+            && self.shared.replicas.is_refusal_at(self.engine.refusal, RefusalStage::Refusing)
         {
             self.close_waiting_writers();
         }
@@ -144,8 +141,9 @@ impl Core {
         for conn in Vec::from_iter(self.sessions().filter(waits).map(|session| session.conn)) {
             self.kill_client(conn, false);
         }
+        self.engine.lose_publication_gates();
         self.engine.has_begun_refusing = false;
-        self.shared.replicas.set_refusal_stage(self.id, RefusalStage::Closed);
+        self.shared.replicas.set_refusal_stage(self.id, self.engine.refusal, RefusalStage::Closed);
     }
 
     /// Closes the sessions of a link to the group's source, unless the node follows that.

@@ -97,6 +97,8 @@ pub struct ShardEngine {
     single_copy: replication::single_copy::SingleCopyGate,
     /// How it treats writes as the primary of a failover group.
     pub(crate) copy_state: CopyState,
+    /// The number of the refusal while that state is [`CopyState::Refusing`], and otherwise 0.
+    pub(crate) refusal: u64,
     pub(crate) has_begun_refusing: bool,
     /// The progress of recovery after startup.
     pub(crate) recovery: RecoveryPhase,
@@ -165,6 +167,7 @@ impl ShardEngine {
             durability_min: DurabilityLevel::Written,
             single_copy: <_>::default(),
             copy_state: CopyState::Normal,
+            refusal: 0,
             has_begun_refusing: false,
             recovery: shard.load_progress().map_or(RecoveryPhase::Open, |_| RecoveryPhase::Loading),
             is_node_loading: shared.loading.is_loading(),

@@ -234,6 +234,13 @@ impl ShardEngine {
                 GateOwner::Transaction(_) if accepts_writes => replicas.require_batch(level),
                 _ => replicas.batch_for_read(std::iter::empty(), true, level),
             };
+            let is_replicated =
+                self.gate.watermarks().covers(DurablePosition::replica_batch(replica_batch));
+            if self.refusal > 0 && !is_replicated {
+                // A transaction that had begun runs to its end, but is never acknowledged.
+                gate.state = GateState::Lost;
+                continue;
+            }
             let dirty = self.gate.any_dirty_position(level, self.shard.log_position());
             let dirty = dirty.filter(|_| self.gate.commits_need_file_io());
             let position = DurablePosition::new(dirty.unwrap_or(LogPosition::from_raw(0)), level);

@@ -247,6 +247,22 @@ fn a_transaction_gets_the_events_of_its_writes_while_it_is_subscribed() {
 }
 
 #[test]
+fn an_event_has_the_channels_that_were_enabled_at_its_write() {
+    // They are switched off before it is delivered.
+    let node = node_with_events("");
+    let [mut subscriber, mut writer, ..] = connect_four(&node);
+    subscriber.call(&["PSUBSCRIBE", "*"]);
+    for nth in 0..20 {
+        writer.call(&["CONFIG", "SET", "notify-keyspace-events", "E$"]);
+        let lines =
+            format!("MULTI\r\nSET {nth} 1\r\nCONFIG SET notify-keyspace-events \"\"\r\nEXEC\r\n");
+        writer.write(lines.as_bytes()).expect("it reads");
+        (0..4).for_each(|_| drop(writer.reply().expect("a reply")));
+        assert_eq!(next(&mut subscriber)[1], nth.to_string());
+    }
+}
+
+#[test]
 fn a_transaction_of_a_subscriber_follows_a_message_that_is_held_back() {
     // A script that has published holds its message until it is busy, which is after the `EXEC`.
     for command in ["PING", "UNSUBSCRIBE"] {

@@ -66,7 +66,7 @@ impl Core {
         }
         let mut names = Vec::new();
         for publication in events.pending.iter_mut().flatten() {
-            if let PendingPublication::Event(own, event, ..) = *publication
+            if let PendingPublication::Event(own, (event, _), ..) = *publication
                 && own == gate
             {
                 names.extend((!names.contains(&event.name)).then_some(event.name));

@@ -22,6 +22,7 @@ use eagle_shard::{
 use smallvec::SmallVec;
 
 use crate::{
+    config::NotifyFlags,
     core::{
         Core,
         call::NodeHandler,
@@ -146,7 +147,8 @@ impl Core {
             gate.number
         });
         for (core, number) in cores.into_iter().zip(numbers) {
-            let event = PeerEvent::Keyspace(number, change.event, gate);
+            let flags = self.ongoing.keyspace_events.notify_flags;
+            let event = PeerEvent::Keyspace(number, (change.event, flags), gate);
             self.events_for(core).add(event, change.db, change.key);
         }
     }
@@ -345,8 +347,14 @@ impl Core {
     }
 
     /// Publishes an event on each kind of channel that is enabled.
-    fn publish_event(&mut self, number: u64, event: KeyEvent, DbId(db): DbId, key: &[u8]) {
-        let (flags, name) = (self.ongoing.keyspace_events.notify_flags, event.name.as_bytes());
+    fn publish_event(
+        &mut self,
+        number: u64,
+        (event, flags): (KeyEvent, NotifyFlags),
+        DbId(db): DbId,
+        key: &[u8],
+    ) {
+        let name = event.name.as_bytes();
         let mut publish = |is_enabled: bool, kind: &str, subject: &[&[u8]], message: &[&[u8]]| {
             if is_enabled {
                 let mut channel = format!("__{kind}@{db}__:").into_bytes();

@@ -265,7 +265,8 @@ pub(crate) const PREFIX_KIND: u8 = 3;
 /// An event or a message that waits for those with lower numbers.
 #[derive(Debug)]
 pub(super) enum PendingPublication {
-    Event(GateId, KeyEvent, DbId, Box<[u8]>),
+    /// With the channels that were enabled when it happened.
+    Event(GateId, (KeyEvent, NotifyFlags), DbId, Box<[u8]>),
     Message(Box<PendingMessage>),
     Run(PendingRun),
     /// The reply to a `SUBSCRIBE` or `UNSUBSCRIBE`.

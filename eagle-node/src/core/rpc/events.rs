@@ -10,6 +10,7 @@ use std::ops::Range;
 use eagle_shard::{call::DbId, keyspace::change::KeyEvent};
 
 use crate::{
+    config::NotifyFlags,
     origin::{ClientId, ConnId},
     shared::moves::MovePin,
 };
@@ -23,7 +24,7 @@ pub(crate) enum PeerEvent {
     /// A keyspace event for subscribers, with its number on the receiving core, and that of its
     /// [gate](crate::engine::publication_gates) or 0.
     /// For fields of a hash, the key is in the format that `ChangedFields` parses.
-    Keyspace(u64, KeyEvent, u64),
+    Keyspace(u64, (KeyEvent, NotifyFlags), u64),
     /// The sender's gates up to this one are settled. If it is lost, nobody may get what it holds.
     GateSettled { number: u64, is_lost: bool },
     /// The gate of so many messages with this number is settled. They may still be on their way.

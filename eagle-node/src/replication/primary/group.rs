@@ -338,8 +338,9 @@ impl ReplicationSource {
         }
         // Otherwise a transaction would keep its locks, and so prevent the snapshot that a replica
         // needs.
+        let registry = &self.shared.replicas;
         let is_abandoned = state == CopyState::Refusing
-            && self.shared.replicas.is_refusal_at(RefusalStage::Closed);
+            && registry.is_refusal_at(registry.refusal(), RefusalStage::Closed);
         replicas > 1 && !is_abandoned
     }
 

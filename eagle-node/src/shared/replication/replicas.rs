@@ -156,8 +156,10 @@ pub struct ReplicaRegistry {
     in_sync_count: AtomicUsize,
     /// A [`CopyState`].
     copy_state: AtomicU8,
-    /// For each core, a [`RefusalStage`].
-    refusal_stages: Box<[AtomicU8]>,
+    /// How often it has begun to refuse writes.
+    refusals: AtomicU64,
+    /// For each core, its [`RefusalStage::in_refusal`].
+    refusal_stages: Box<[AtomicU64]>,
     list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
     pub full_syncs: AtomicU64,
@@ -185,12 +187,18 @@ pub enum CopyState {
 /// reached the previous one, because a client's write may run on any core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RefusalStage {
-    Accepting,
     /// It begins no further write.
     Refusing,
     /// It has closed each client whose write had begun. Once all have, nobody can get a reply that
     /// only one disk backs, so those writes need not wait any more.
     Closed,
+}
+
+impl RefusalStage {
+    /// A number that orders the stages of all refusals.
+    fn in_refusal(self, refusal: u64) -> u64 {
+        refusal << 2 | self as u64
+    }
 }
 
 impl Default for ReplicaRegistry {
@@ -221,6 +229,7 @@ impl Default for ReplicaRegistry {
             synced_batch: Box::default(),
             in_sync_count: AtomicUsize::default(),
             copy_state: AtomicU8::default(),
+            refusals: AtomicU64::default(),
             refusal_stages: Box::default(),
             list: RcuCell::new(Arc::default()),
             full_syncs: AtomicU64::default(),
@@ -246,8 +255,12 @@ impl ReplicaRegistry {
     #[must_use]
     pub fn new(cores: u16) -> Self {
         let zeros = || (0..cores).map(|_| AtomicU64::new(0)).collect();
-        let refusal_stages = (0..cores).map(|_| AtomicU8::new(0)).collect();
-        Self { acked_batch: zeros(), synced_batch: zeros(), refusal_stages, ..Self::default() }
+        Self {
+            acked_batch: zeros(),
+            synced_batch: zeros(),
+            refusal_stages: zeros(),
+            ..Self::default()
+        }
     }
 
     /// The generation in which replies started to wait for in-sync replicas; 0 if they do not wait.
@@ -311,19 +324,25 @@ impl ReplicaRegistry {
     pub(crate) fn set_copy_state(&self, state: CopyState) -> bool {
         let has_changed = self.copy_state() != state;
         if has_changed {
+            self.refusals.fetch_add(u64::from(state == CopyState::Refusing), Ordering::SeqCst);
             self.copy_state.store(state as u8, Ordering::Release);
         }
         has_changed
     }
 
-    /// Whether all cores have reached this stage.
-    pub(crate) fn is_refusal_at(&self, stage: RefusalStage) -> bool {
-        self.refusal_stages.iter().all(|core| core.load(Ordering::SeqCst) >= stage as u8)
+    /// The number of the last refusal. A late core may never have seen the one before it end.
+    pub(crate) fn refusal(&self) -> u64 {
+        self.refusals.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn set_refusal_stage(&self, core: CoreId, stage: RefusalStage) {
+    /// Whether all cores have reached this stage of a refusal.
+    pub(crate) fn is_refusal_at(&self, refusal: u64, stage: RefusalStage) -> bool {
+        self.refusal_stages.iter().all(|it| it.load(Ordering::SeqCst) >= stage.in_refusal(refusal))
+    }
+
+    pub(crate) fn set_refusal_stage(&self, core: CoreId, refusal: u64, stage: RefusalStage) {
         if let Some(own) = self.refusal_stages.get(core.index()) {
-            own.store(stage as u8, Ordering::SeqCst);
+            own.store(stage.in_refusal(refusal), Ordering::SeqCst);
         }
     }
 

@@ -152,9 +152,13 @@ impl UndoScope {
     pub(super) fn judge(&self, db: u64, key: &[u8]) -> KeyVerdict {
         let is_in = |data: &WrittenData, db: &u64| data.has(&(*db, key.to_vec()));
         let is_affected = is_in(&self.mistake, &db);
-        // The mistake may have moved it to another database.
-        let moved = self.mistake.destinations.iter().filter(|_| is_affected);
-        let has = |data| moved.clone().chain([&db]).any(|db| is_in(data, db));
+        // The mistake may have moved it to another database. A swap has also taken it out of this.
+        let mut places =
+            if is_affected { self.mistake.destinations.clone() } else { BTreeSet::new() };
+        if !places.remove(&db) {
+            places.insert(db);
+        }
+        let has = |data| places.iter().any(|db| is_in(data, db));
         match is_affected {
             _ if has(&self.later_deletions) && !is_in(&self.later, &db) => KeyVerdict::DeletedLater,
             true if has(&self.later) => KeyVerdict::WrittenSince,

@@ -179,9 +179,9 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     },
     SourceMutation {
         name: "a primary chooses the length of its lease",
-        file: "eagle-node/src/core/cluster/redirect.rs",
-        original: "granted_ms.unwrap_or(config.failover_timeout_ms() / 2)",
-        mutated: "granted_ms.unwrap_or_default().max(config.failover_timeout_ms() / 2)",
+        file: "eagle-node/src/shared/cluster/mod.rs",
+        original: "unwrap_or(timeout_ms / 2)",
+        mutated: "unwrap_or_default().max(timeout_ms / 2)",
         found_by: SHORT_LEASE,
     },
     SourceMutation {
@@ -201,7 +201,7 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "the lease never ends",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        original: "requested_us + lease_duration_us",
+        original: "start_us.saturating_add(lease_us)",
         mutated: "u64::MAX - 1",
         found_by: FAULTS,
     },

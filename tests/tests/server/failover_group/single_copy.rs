@@ -11,6 +11,9 @@ fn a_group_of_three_refuses_writes_without_a_replica() {
         assert_eq!(group.call(node, "CONFIG SET pool-size-max 1mb"), "OK");
     }
     let value = "v".repeat(100_000);
+    assert_eq!(group.call(0, "CONFIG SET notify-keyspace-events E$"), "OK");
+    let mut subscriber = group.connect(0);
+    subscriber.call("SUBSCRIBE __keyevent@0__:set");
     let mut replies = Vec::new();
     let refusal = group.wait_for("a refusal", || {
         // A client that has blocked since gets no reply to its write either.
@@ -20,6 +23,9 @@ fn a_group_of_three_refuses_writes_without_a_replica() {
         replies.pop_if(|it| it.as_ref().is_some_and(|it| it.starts_with("NOREPLICAS")))?
     });
     assert_eq!(replies.last(), Some(&None), "the last write has waited in vain");
+    // The subscriber is closed too, and has heard only of acknowledged writes.
+    let heard = std::iter::from_fn(|| subscriber.reply()).count();
+    assert!(heard < replies.len(), "{heard} events of {replies:?}");
     assert!(refusal.contains("single-copy-writes yes"), "{refusal}");
     // Neither reads nor the snapshot for a replica may wait for the last writes.
     group.wait_for("a read", || group.call(0, "DBSIZE").parse::<u32>().ok());
