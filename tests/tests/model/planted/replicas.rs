@@ -180,8 +180,8 @@ pub(crate) const MUTATIONS: &[SourceMutation] = &[
     SourceMutation {
         name: "a primary chooses the length of its lease",
         file: "eagle-node/src/shared/cluster/mod.rs",
-        original: "unwrap_or(timeout_ms / 2)",
-        mutated: "unwrap_or_default().max(timeout_ms / 2)",
+        original: "self.lease_duration_ms.unwrap_or(timeout_ms / 2)",
+        mutated: "self.lease_duration_ms.unwrap_or_default().max(timeout_ms / 2)",
         found_by: SHORT_LEASE,
     },
     SourceMutation {
