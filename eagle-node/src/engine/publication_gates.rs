@@ -121,6 +121,11 @@ impl PublicationGate {
         }
     }
 
+    /// Records that its write will never be acknowledged.
+    pub(crate) fn lose(&mut self) {
+        self.state = GateState::Lost;
+    }
+
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self.state, GateState::Lost)
     }

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use crate::{
     core::{
         Core,
-        connection::Session,
+        connection::{CloseState, Session},
         moves::pins,
         notify::tables::PendingMessage,
         rpc::{
@@ -83,6 +83,10 @@ impl Core {
         let level = (self.engine.gates_publications())
             .then(|| self.engine.durability_level(session.options.durability));
         let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
+        if self.engine.refusal > 0 && matches!(session.close_state, CloseState::Immediate | CloseState::Closed) {
+            // Its client was closed for lack of a replica. Its writes may all be on other shards.
+            gate.lose();
+        }
         if !may_join || receivers.iter().any(|receiver| gate.run_of(*receiver).is_none()) {
             gate.has_all_subscribers = may_join;
             gate.pin.clone_from(&self.sessions.moves.turn_pin);
