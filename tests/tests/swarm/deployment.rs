@@ -79,6 +79,8 @@ pub(crate) struct NodeHost {
     pub settings: BTreeMap<String, Option<String>>,
     /// Those of them that hold for its group, and so until its file has another value.
     pub group_settings: BTreeSet<String>,
+    /// The directives for which its group may have a value.
+    pub once_shared: BTreeSet<String>,
     /// The lines of that file. `None` after `CONFIG REWRITE`.
     pub config: Option<Vec<String>>,
 }
@@ -167,6 +169,7 @@ impl<'a> WorldServers<'a> {
                 shards: 0,
                 settings: BTreeMap::new(),
                 group_settings: BTreeSet::new(),
+                once_shared: BTreeSet::new(),
                 config: None,
                 follows: (recipe.shape() == REPLICAS && nth > 0).then(|| rng.usize(..nth)),
                 node,

@@ -83,7 +83,9 @@ impl Core {
         let level = (self.engine.gates_publications())
             .then(|| self.engine.durability_level(session.options.durability));
         let gate = self.engine.publication_gates.open(GateOwner::Transaction(session.conn), level);
-        if self.engine.refusal > 0 && matches!(session.close_state, CloseState::Immediate | CloseState::Closed) {
+        if self.engine.refusal > 0
+            && matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
+        {
             // Its client was closed for lack of a replica. Its writes may all be on other shards.
             gate.lose();
         }

@@ -196,6 +196,13 @@ fn rewrite_config(it: &mut WorldServers<'_>) -> RuleResult {
     // `CONFIG SET` takes a limit that is too low for a start.
     it.hosts[victim].config = None;
     if it.overrides.is_empty() && it.succeeds(victim, "CONFIG REWRITE") {
+        // If the file had a replica's own value already, the group's returns at the start.
+        let host = &mut it.hosts[victim];
+        host.settings.retain(|name, value| {
+            value.is_none()
+                || host.group_settings.contains(name)
+                || !host.once_shared.contains(name)
+        });
         it.stop(victim)?;
         it.start_as_configured(victim);
     }

@@ -64,6 +64,7 @@ pub(crate) fn set(it: &mut WorldServers<'_>, index: usize, name: &str, value: &s
     for (nth, host) in it.hosts.iter_mut().enumerate().filter(|it| is_of_group || it.0 == index) {
         let is_known = if is_shared { ready.contains(&nth) } else { is_local && nth == index };
         host.group_settings.remove(name);
+        host.once_shared.extend((is_of_group && was_primary).then(|| name.to_owned()));
         if host.settings.get(name) == Some(&None) {
             continue;
         }
