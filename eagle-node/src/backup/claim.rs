@@ -82,6 +82,11 @@ impl BackupClaim {
         claim_name(self.group, self.number)
     }
 
+    /// The data set that its writer gets if another server takes the backup from it.
+    pub(super) fn superseded_data_set(&self) -> DataSetId {
+        DataSetId::from_nonce(self.nonce)
+    }
+
     /// Returns false if another writer has taken the number.
     pub(super) fn create(&self, store: &BackupStore) -> Result<bool, BackupError> {
         let json = serde_json::to_string(self).expect("plain data");

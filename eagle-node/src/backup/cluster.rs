@@ -15,6 +15,7 @@ use eagle_resp::OwnedArgs;
 use eagle_shard::{command::args::is_keyword, compact_sort::CompactSort, slot::SlotId};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::open_slots::KeptKeys;
 use super::{
     catalog::{BackupCatalog, RestoreTarget},
     error::BackupError,
@@ -40,6 +41,9 @@ pub(super) struct SlotAssignment {
     importers: Option<BTreeMap<u16, GroupId>>,
     #[serde(default)]
     topology_version: u64,
+    /// The stream tells the deletions of `MIGRATE` from those of clients. It does since 0.5.0.
+    #[serde(default)]
+    marks_migrations: bool,
 }
 
 impl SlotAssignment {
@@ -54,7 +58,12 @@ impl SlotAssignment {
             topology_version: topology.version(),
             owners: owners.filter(|(_, slots)| !slots.is_empty()).collect(),
             migrating: topology.key_migrations().map(|(slot, _)| slot).collect(),
+            marks_migrations: true,
         }
+    }
+
+    fn open_among(&self, slots: &SlotSet) -> SlotSet {
+        slots.without(&slots.without(&self.migrating))
     }
 }
 
@@ -189,7 +198,7 @@ impl GroupView {
         let exports = self.exports(&owned).into_keys().filter_map(SlotId::new);
         let importing: SlotSet = imports.iter().chain(reopened.iter()).chain(exports).collect();
         let slots = Some(RestoredSlots { group, owned, importing, assigned_count });
-        GroupRestore { target: self.target, slots }
+        GroupRestore::new(self.target, slots)
     }
 }
 
@@ -220,7 +229,7 @@ pub(crate) fn plan_cluster(
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
     backdate_replaced_groups(&mut views);
-    open_slots::align_views(reader, catalog, &mut views, target)?;
+    complete_imports(reader, catalog, &mut views)?;
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
     let members: Vec<_> =
@@ -233,12 +242,30 @@ pub(crate) fn plan_cluster(
         (Err(_), RestoreTarget::Latest, Some(common_ms)) => {
             plan_cluster(reader, catalog, RestoreTarget::Time(common_ms))
         }
-        (plan, ..) => plan,
+        (plan, ..) => {
+            let mut plan = plan?;
+            open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan)?;
+            Ok(plan)
+        }
     }
 }
 
-/// The warning for a group that [`plan_cluster`] restores to another time than the requested one.
-pub(crate) fn changed_time_warning(
+/// Says how a part of [`plan_cluster`] differs from what was requested.
+pub(crate) fn plan_warnings(
+    catalog: &BackupCatalog,
+    part: &GroupRestore,
+    requested: RestoreTarget,
+) -> impl Iterator<Item = String> {
+    let unchecked = Some(&part.kept.unchecked).filter(|slots| !slots.is_empty()).map(|slots| {
+        format!(
+            "The slots {slots} were migrating before the oldest usable snapshot of their source. \
+             Keys that had moved by then are missing if the importer is restored to an earlier time"
+        )
+    });
+    changed_time_warning(catalog, part, requested).into_iter().chain(unchecked)
+}
+
+fn changed_time_warning(
     catalog: &BackupCatalog,
     part: &GroupRestore,
     requested: RestoreTarget,
@@ -472,7 +499,7 @@ mod tests {
         let owners = (0..).map(group_id).zip(owned.iter().map(|it| it.parse().unwrap())).collect();
         let importers = Some(importer.into_iter().map(|it| (3300, group_id(it))).collect());
         let migrating = importer.into_iter().map(|_| SlotId::of(b"b")).collect();
-        SlotAssignment { owners, migrating, importers, topology_version }
+        SlotAssignment { owners, migrating, importers, topology_version, marks_migrations: true }
     }
 
     fn latest_view(number: u8, unix_ms: u64, assignment: SlotAssignment) -> GroupView {
@@ -511,44 +538,6 @@ mod tests {
         backdate_replaced_groups(&mut views);
         assert_eq!(views.each_ref().map(|view| view.unix_ms), [5, 5]);
         assert_eq!(assign_slots(&views).unwrap().len(), 1);
-    }
-
-    #[test]
-    fn a_source_is_restored_to_before_a_migrate_that_its_importer_lacks() {
-        // The source deletes the key at 30. The importer records it earlier, later or not at all.
-        use RestoreTarget::{Latest, Time};
-        let open = serde_json::to_vec(&assignment_of(1, &["3300", "3301"], Some(1))).unwrap();
-        let slots = |unix_ms: u64| (RecordKind::Slots, unix_ms, open.clone());
-        let write = |unix_ms: u64, line: &str| {
-            let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            (RecordKind::Commands, unix_ms, eagle_resp::encode(&argv))
-        };
-        for (last, target, expected_ms) in [
-            (slots(20), Latest, 30),
-            (slots(20), Latest, 200_000),
-            (slots(50), Latest, 90),
-            (write(29, "RESTORE b 0 x"), Latest, 90),
-            (write(50, "RESTORE b 0 x"), Latest, 90),
-            (write(50, "RESTORE b 0 x"), Time(40), 30),
-            (write(50, "SET b x"), Time(40), 40),
-        ] {
-            let dir = tempfile::tempdir().unwrap();
-            // A source whose backup ends minutes later keeps its writes.
-            let end = slots(u64::max(expected_ms, 90));
-            write_timeline(dir.path(), group_id(0), vec![slots(9), write(30, "DEL b"), end]);
-            write_timeline(dir.path(), group_id(1), vec![slots(9), last]);
-            let store = BackupStore::open(&StoreUrl::Folder(dir.path().into())).unwrap();
-            let catalog = BackupCatalog::load(&store, None).unwrap();
-            let reader = BackupReader { store: &store, progress: &NoProgress };
-            let plan = plan_cluster(reader, &catalog, target).unwrap();
-            assert_eq!(plan[0].until_ms(&catalog).unwrap(), expected_ms, "{target:?}");
-            let warning = changed_time_warning(&catalog, &plan[0], target);
-            assert_eq!(
-                warning.map(|it| it.contains("left out")),
-                (expected_ms == 30).then_some(true)
-            );
-            assert_eq!(changed_time_warning(&catalog, &plan[1], target), None);
-        }
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Decides whether a primary may claim a backup ([`super::claim`]). There is no I/O here.
 //!
 //! A copy of a folder cannot always tell that it is one: it looks like the original after a crash.
-//! But an original that is still the primary knows that it has not crashed, and *reclaims*.
+//! But an original that is still the primary knows that it has not crashed, and *reclaims*. It does
+//! so from a promoted replica too, and gives the backup to that server if it becomes its replica.
 
 use super::claim::{BackupClaim, ClaimHistory, ClaimKind};
 use crate::shared::replication::data_set::{DataSetId, are_different_deployments};
@@ -45,10 +46,8 @@ impl ClaimCandidate<'_> {
         let follows =
             |claim: &BackupClaim, (number, nonce)| claim.number >= number && claim.nonce != nonce;
         if let Some(held) = self.held_claim {
-            let is_of_copy = |claim: &BackupClaim| match claim.kind {
-                ClaimKind::Start | ClaimKind::Late => true,
-                ClaimKind::Promotion => self.is_elected,
-                ClaimKind::Reclaim | ClaimKind::Transfer => false,
+            let is_of_copy = |claim: &BackupClaim| {
+                !matches!(claim.kind, ClaimKind::Reclaim | ClaimKind::Transfer)
             };
             // The response to its last claim may have got lost.
             return if !follows(head, held) || self.last_claim == Some((head.number, head.nonce)) {
@@ -110,8 +109,8 @@ mod tests {
             (ClaimCandidate { has_diverged: true, ..restarted }, &[], Err(Superseded)),
             (running, &[Start], Ok(Reclaim)),
             (running, &[Reclaim], Err(Superseded)),
-            (running, &[Promotion, Start], Err(Superseded)),
-            (ClaimCandidate { is_elected: true, ..running }, &[Promotion], Ok(Reclaim)),
+            (running, &[Promotion, Start], Ok(Reclaim)),
+            (running, &[Promotion, Reclaim], Err(Superseded)),
             (upgraded, &[], Ok(Start)),
             (upgraded, &[Transfer, Start], Err(OtherDataSet)),
         ];

@@ -10,7 +10,10 @@ use std::{
 use bytes::{Buf, Bytes};
 use eagle_resp::{OwnedArgs, number::parse_u64};
 use eagle_shard::{
-    command::args::is_keyword,
+    command::{
+        args::is_keyword,
+        effect::{AUTO_DEL, AUTO_HDEL, MIGRATED_DEL},
+    },
     rdb::snapshot::{KeyContent, RdbError, RdbItem, RdbParser},
     spec::KeyFlags,
 };
@@ -28,6 +31,7 @@ use crate::{
 
 /// Most segments are small, so their downloads are limited by latency.
 const PARALLEL_SEGMENTS: usize = 32;
+const DELETIONS: [&str; 5] = ["DEL", "UNLINK", "FLUSHDB", "FLUSHALL", "FT.DROPINDEX"];
 
 /// Reads objects, and reports the progress.
 #[derive(Clone, Copy)]
@@ -160,6 +164,23 @@ pub(crate) struct RecordedWrite<'a> {
 impl RecordedWrite<'_> {
     pub(crate) fn has_name(&self, name: &str) -> bool {
         iter_args(self.request).next().is_some_and(|own| own.eq_ignore_ascii_case(name.as_bytes()))
+    }
+
+    /// Whether its name has exactly this spelling, which tells the reason for a deletion.
+    pub(super) fn is_spelled(&self, name: &[u8]) -> bool {
+        iter_args(self.request).next() == Some(name)
+    }
+
+    /// Whether it deletes what has expired or was evicted.
+    pub(crate) fn is_automatic(&self) -> bool {
+        self.is_spelled(AUTO_DEL) || self.is_spelled(AUTO_HDEL)
+    }
+
+    /// Whether it is a command that deletes whole keys, and no part of a `MIGRATE` or an expiry.
+    pub(crate) fn is_deletion(&self) -> bool {
+        DELETIONS.iter().any(|name| self.has_name(name))
+            && !self.is_automatic()
+            && !self.is_spelled(MIGRATED_DEL)
     }
 
     pub(crate) fn keys(&self) -> Vec<&[u8]> {

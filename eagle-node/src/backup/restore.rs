@@ -29,7 +29,7 @@ use eagle_shard::{
 
 use super::{
     catalog::{BackupCatalog, RestoreChain, RestoreTarget},
-    cluster::{SlotAssignment, plan_cluster, undo_definition},
+    cluster::{KeptKeys, SlotAssignment, plan_cluster, undo_definition},
     error::BackupError,
     name::TimelineId,
     reader::{BackupReader, RecordedWrite, WriteScanner},
@@ -60,9 +60,14 @@ pub(crate) struct GroupRestore {
     pub(crate) target: RestoreTarget,
     /// `None` outside a cluster.
     pub(crate) slots: Option<RestoredSlots>,
+    pub(super) kept: KeptKeys,
 }
 
 impl GroupRestore {
+    pub(crate) fn new(target: RestoreTarget, slots: Option<RestoredSlots>) -> Self {
+        Self { target, slots, kept: KeptKeys::default() }
+    }
+
     pub(crate) fn group(&self) -> Option<GroupId> {
         self.slots.as_ref().map(|slots| slots.group)
     }
@@ -104,7 +109,7 @@ pub(crate) fn plan_deployment(
     if is_cluster {
         return plan_cluster(reader, catalog, target);
     }
-    chains.map(|_| vec![GroupRestore { target, slots: None }])
+    chains.map(|_| vec![GroupRestore::new(target, None)])
 }
 
 /// Restores into a folder without data, which is unchanged after a failure. `marker` names an empty
@@ -123,7 +128,8 @@ pub(crate) fn restore(
         return Err(BackupError::NotCovered(reason.to_owned()));
     }
     let mut skipped = Vec::new();
-    for mut chain in catalog.chains_for(plan.group(), plan.target)? {
+    let chains = catalog.chains_for(plan.group(), plan.target)?;
+    for mut chain in chains.into_iter().filter(|chain| plan.kept.are_in(chain)) {
         reader.progress.expect(chain.narrow(reader.store, plan.target)? + chain.snapshot.bytes);
         let staging = tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(dir)?;
         match write_aof(reader, &chain, plan, staging.path()) {
@@ -183,7 +189,7 @@ fn write_aof(
         (ReplayEvent::Write(write), cleanup) => {
             writes += 1;
             cleanup.as_mut().map_or(Ok(()), |cleanup| cleanup.add_write(write))?;
-            aof.append(write.db, write.request)
+            aof.append(write.db, &plan.kept.apply(write))
         }
         (ReplayEvent::Definitions(definitions), Some(cleanup)) => {
             cleanup.definitions = definitions;
@@ -394,7 +400,7 @@ mod tests {
         }
         let catalog = BackupCatalog::new(listing, Vec::new());
         for (target, until_ms) in [(RestoreTarget::Time(20), 20), (RestoreTarget::Latest, 90)] {
-            let plan = GroupRestore { target, slots: None };
+            let plan = GroupRestore::new(target, None);
             assert_eq!(plan.until_ms(&catalog).unwrap(), until_ms);
         }
     }

@@ -103,13 +103,13 @@ impl BackupSpool {
     /// Creates the folder, or adopts the files of the last process. Takes its `resume`.
     pub(super) fn open(&self) -> io::Result<Option<Vec<u8>>> {
         let (url_path, resume_path) = (self.dir.join("url"), self.dir.join("resume"));
-        if file_ops::read(&url_path)?
-            .is_some_and(|url| str::from_utf8(&url).is_ok_and(|url| url != self.url))
+        if let Some(Ok(old_url)) = file_ops::read(&url_path)?.map(String::from_utf8)
+            && old_url != self.url
         {
-            tracing::warn!(
-                "backup-url has changed. What was not uploaded to the old one is dropped"
-            );
-            fs::remove_dir_all(&self.dir)?;
+            self.set_aside(&old_url)?;
+        }
+        if !file_ops::exists(&self.dir)? {
+            file_ops::optional(fs::rename(self.aside_dir(&self.url), &self.dir))?;
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
         // Without it, a snapshot begins a new timeline.
@@ -146,6 +146,31 @@ impl BackupSpool {
             }
         }
         Ok(resume)
+    }
+
+    /// Moves the folder away if it has objects for another store, and otherwise deletes it.
+    fn set_aside(&self, old_url: &str) -> io::Result<()> {
+        let mut has_objects = false;
+        for entry in fs::read_dir(&self.dir)? {
+            let text = entry?.file_name().to_string_lossy().replace('_', "/");
+            has_objects |= ObjectName::parse(text.trim_end_matches(OPEN_SUFFIX)).is_some();
+        }
+        if !has_objects {
+            return self.delete();
+        }
+        let aside = self.aside_dir(old_url);
+        file_ops::optional(fs::remove_dir_all(&aside))?;
+        fs::rename(&self.dir, &aside)?;
+        tracing::warn!(
+            "backup-url has changed, and '{}' has what {old_url} lacks. Start with that URL once to \
+             upload it, or delete the folder",
+            aside.display()
+        );
+        Ok(())
+    }
+
+    fn aside_dir(&self, url: &str) -> PathBuf {
+        self.dir.with_added_extension(format!("{:08x}", crc32fast::hash(url.as_bytes())))
     }
 
     /// Deletes the folder.

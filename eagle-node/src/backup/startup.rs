@@ -22,7 +22,7 @@ use std::{
 use super::{
     BackupService,
     catalog::{BackupCatalog, RestoreTarget},
-    cluster::changed_time_warning,
+    cluster::plan_warnings,
     error::BackupError,
     name::format_time,
     reader::{BackupReader, ReadProgress},
@@ -188,9 +188,7 @@ fn restore_share(
         let plan = plan_deployment(reader, &catalog, *target)?;
         if let Some(own) = select_share(config, &plan, rank, seeds)? {
             tracing::warn!("This node is empty, and restores {url}");
-            if let Some(warning) = changed_time_warning(&catalog, own, *target) {
-                tracing::warn!("{warning}");
-            }
+            plan_warnings(&catalog, own, *target).for_each(|line| tracing::warn!("{line}"));
             let dir = config.data_dir();
             let summary = restore(reader, &catalog, own, dir, Some(AUTOMATIC_MARKER))?;
             eagle_pmem::reached!("backup_restored");

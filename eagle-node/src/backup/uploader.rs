@@ -23,7 +23,12 @@ use super::{
     spool::BackupSpool,
     store::{BackupStore, RETRY_DELAY_MAX, RETRY_DELAY_MIN, StoreUrl},
 };
-use crate::{file_ops, import::files::unix_ms, os::clock::NodeClock, shared::SharedState};
+use crate::{
+    file_ops,
+    import::files::unix_ms,
+    os::clock::NodeClock,
+    shared::{SharedState, replication::data_set::DataSetId},
+};
 
 /// The work of one thread. The first two have the numbers of their [`ObjectKind`].
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +58,8 @@ pub(super) struct UploadState {
     watch_at: Option<Instant>,
     /// How many groups its cluster had before the last check.
     watched_groups: usize,
+    /// The data set that it had then.
+    watched_data_set: DataSetId,
     pub(super) audit: AuditState,
     pub(super) until_ms: u64,
     pub(super) snapshot_ms: u64,

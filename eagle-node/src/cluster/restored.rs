@@ -52,13 +52,37 @@ impl RestoredNode {
         config.data_dir().join(FILE_NAME)
     }
 
-    /// The parts that apply to this kind of node, if its restore is unfinished.
-    pub(crate) fn read(config: &Config) -> io::Result<Option<Self>> {
+    fn read_whole(config: &Config) -> io::Result<Option<Self>> {
         let path = Self::path(config);
         let json =
             file_ops::read(&path).map_err(|error| file_ops::with_path(&error, "read", &path))?;
-        let stored = json.and_then(|json| serde_json::from_slice(&json).ok());
-        Ok(stored.map(|Self { slots, users }| Self {
+        Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+    }
+
+    /// Fails if a node that does not load shared users would let other hosts read, without a
+    /// password, the data that those users have protected.
+    pub(crate) fn check_protection(config: &Config) -> io::Result<()> {
+        let is_open = !config.protected_mode && config.acl.default_user().needs_no_password();
+        if !is_open || config.cluster.shares_users() {
+            return Ok(());
+        }
+        let stored = Self::read_whole(config)?.unwrap_or_default().users.users;
+        let default = stored.get("default").and_then(|user| user.line.as_deref());
+        let has_flags =
+            |line: &str| ["on", "nopass"].map(|it| line.split(' ').any(|own| own == it));
+        if default.is_none_or(|line| has_flags(line) == [true; 2]) {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "The restored data had a password, but only a group or cluster loads its shared users. \
+             Set requirepass or 'protected-mode yes', or delete '{}'",
+            Self::path(config).display()
+        )))
+    }
+
+    /// The parts that apply to this kind of node, if its restore is unfinished.
+    pub(crate) fn read(config: &Config) -> io::Result<Option<Self>> {
+        Ok(Self::read_whole(config)?.map(|Self { slots, users }| Self {
             slots: slots.filter(|_| config.cluster.is_enabled),
             users: if config.cluster.shares_users() { users } else { SharedUsers::default() },
         }))

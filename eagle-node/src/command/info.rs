@@ -4,6 +4,7 @@
 //! (`info_sections`). Field names and order follow Redis 7.2, with EagleDB's own after them.
 //! Cores report only what those sections show, and are not asked if these show only shared state.
 
+pub(super) mod key_sizes;
 pub(crate) mod stats;
 
 use eagle_resp::{Args, Reply};
@@ -47,6 +48,13 @@ pub(super) struct InfoSection {
     pub(super) write: SectionWriter,
 }
 
+impl InfoSection {
+    /// Whether `INFO all` has it. Monitoring polls that, and must not make the shards read keys.
+    fn is_in_all(&self) -> bool {
+        !matches!(self.write, SectionWriter::Metrics(StatsDetail::KeySizes, _))
+    }
+}
+
 /// The function that writes a section, by what it reads.
 #[derive(Clone, Copy)]
 pub(super) enum SectionWriter {
@@ -60,7 +68,9 @@ pub(super) enum SectionWriter {
 fn selected_sections(args: Args<'_>) -> impl Iterator<Item = &'static InfoSection> {
     let has = move |wanted: &str| args.iter().skip(1).any(|name| is_keyword(name, wanted));
     let (all, default) = (has("all") || has("everything"), args.len() == 1 || has("default"));
-    SECTIONS.iter().filter(move |section| all || default && section.is_default || has(section.name))
+    SECTIONS
+        .iter()
+        .filter(move |it| all && it.is_in_all() || default && it.is_default || has(it.name))
 }
 
 /// How much of the cores' metrics the requested sections show, if any.
@@ -104,7 +114,7 @@ impl InfoContext<'_> {
     /// The text of all sections.
     #[must_use]
     pub fn all_sections_text(&self) -> String {
-        self.text(SECTIONS.iter(), Some(self))
+        self.text(SECTIONS.iter().filter(|it| it.is_in_all()), Some(self))
     }
 }
 
@@ -246,7 +256,7 @@ mod tests {
         assert!(names("INFO").len() > 8 && !names("INFO").contains(&"commandstats"));
         assert_eq!(names("INFO"), names("INFO DEFAULT"));
         assert_eq!(names("INFO keyspace SERVER"), ["server", "keyspace"]);
-        assert_eq!(names("INFO all").len(), SECTIONS.len());
+        assert_eq!(names("INFO all keysizes").len(), SECTIONS.len());
         assert!(names("INFO default commandstats").contains(&"commandstats"));
         assert!(names("INFO nothing").is_empty());
     }

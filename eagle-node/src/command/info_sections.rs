@@ -14,6 +14,7 @@ use super::{
     info::{
         InfoContext, InfoSection,
         SectionWriter::{Metrics, Shared},
+        key_sizes,
         stats::{self, StatRow},
     },
     memory::MemoryFootprint,
@@ -64,6 +65,8 @@ pub(super) const SECTIONS: &[InfoSection] = &[
         write: Shared(cluster) },
     InfoSection { name: "keyspace", title: "Keyspace", is_default: true,
         write: Metrics(StatsDetail::Basic, keyspace) },
+    InfoSection { name: "keysizes", title: "Keysizes", is_default: false,
+        write: Metrics(StatsDetail::KeySizes, key_sizes::write_info) },
 ];
 
 /// Writes a `name:value` line.

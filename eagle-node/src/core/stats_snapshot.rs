@@ -37,6 +37,7 @@ impl Core {
         let pool_file = self.shard().pool_file().filter(|_| detail >= StatsDetail::Totals);
         let (storage, syncs_in_flight) = self.engine.storage_stats();
         let largest = self.sessions.largest_buffers();
+        let key_sizes = (detail == StatsDetail::KeySizes).then(|| self.shard().key_sizes(now.unix));
         StatsSnapshot {
             stats: self.stats().copy(detail),
             command_totals: self.stats().command_totals(detail),
@@ -95,6 +96,7 @@ impl Core {
                 true => self.metrics.traffic.clone(),
                 false => TrafficTable::default(),
             },
+            key_sizes: key_sizes.unwrap_or_default(),
             scripts: self.ongoing.scripts.stats(),
             latency_events: latency_events::LatencyEvent::ALL
                 .map(|event| self.engine.latency_events.series_of(event)?.samples.back().copied()),

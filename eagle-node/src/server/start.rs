@@ -29,6 +29,7 @@ use crate::{
         },
         failover::{boot_file, position_file::PositionRecorder},
         migration::SlotMigrator,
+        restored::RestoredNode,
     },
     config::{self, Config, PoolMode},
     core::jobs::ClusterChange,
@@ -162,9 +163,14 @@ pub(super) fn restore_role_and_data(
     events: &Receiver<MainEvent>,
 ) -> Result<(), StartError> {
     restore_role(config).map_err(|error| StartError::Pools(error.to_string()))?;
-    if !config.backup.may_ask_store() {
-        return Ok(());
+    if config.backup.may_ask_store() {
+        restore_if_empty(config, events)?;
     }
+    RestoredNode::check_protection(config)
+        .map_err(|error| StartError::Backup("requirepass", error.to_string()))
+}
+
+fn restore_if_empty(config: &mut Config, events: &Receiver<MainEvent>) -> Result<(), StartError> {
     let (copy, is_founder) = (config.clone(), restart::reason() == Some(&RestartReason::Restore));
     let thread = spawn_named("restore", move || startup::restore_if_empty(&copy, is_founder))
         .map_err(|error| StartError::System { operation: "start a thread", error })?;

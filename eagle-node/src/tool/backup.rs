@@ -1,6 +1,7 @@
 //! `eagle-node backup list`, `find`, `verify`, `restore` and `transfer`: work on a backup
 //! ([`crate::backup`]).
 
+mod find;
 mod live_target;
 mod replay;
 mod restore;
@@ -13,15 +14,11 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use eagle_shard::{
-    compact_sort::CompactSort,
-    glob::{self, MatchCase},
-    rdb::snapshot::RdbItem,
-};
+use eagle_shard::{compact_sort::CompactSort, rdb::snapshot::RdbItem};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
-use self::restore::RestoreArgs;
+use self::{find::find, restore::RestoreArgs};
 use super::{ToolError, ToolResult, print_diagnostic};
 use crate::{
     backup::{
@@ -35,15 +32,13 @@ use crate::{
         segment::read_records,
         store::{BackupStore, RetryPolicy},
     },
-    client::request_parser::iter_args,
     config::units::{TIME_SYNTAX, parse_duration_s, parse_time_ms},
     import::files::unix_ms,
     shared::replication::data_set::DataSetId,
     topology::GroupId,
 };
 
-/// How much of a command `find` shows: its first arguments, and their first bytes.
-const SHOWN_ARGS_MAX: usize = 8;
+/// How much of a key or other argument is shown.
 const SHOWN_BYTES_MAX: usize = 64;
 /// How often progress is printed if there is no terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -204,30 +199,6 @@ fn list(catalog: &BackupCatalog, json: bool, terminal: &ToolOutput) -> io::Resul
     )
 }
 
-fn find(
-    reader: BackupReader<'_>,
-    catalog: &BackupCatalog,
-    name: &str,
-    since_ms: u64,
-    terminal: &ToolOutput,
-) -> Result<(), BackupError> {
-    let mut has_match = false;
-    let matches = |key: &[u8]| {
-        key == name.as_bytes() || glob::matches(name.as_bytes(), key, MatchCase::Sensitive)
-    };
-    let timelines = Vec::from_iter(&catalog.timelines);
-    scan_writes(reader, catalog, &timelines, since_ms, terminal, |unix_ms, write| {
-        let is_match = write.has_name(name)
-            || iter_args(write.request).any(matches) && write.keys().into_iter().any(matches);
-        has_match |= is_match;
-        if is_match { terminal.print(&describe_write(unix_ms, write)) } else { Ok(()) }
-    })?;
-    if !has_match {
-        terminal.warn("No write has this command name or key");
-    }
-    Ok(())
-}
-
 /// Checks that a restore of the latest data has a plan, and how old that data is.
 fn check_latest(
     reader: BackupReader<'_>,
@@ -309,17 +280,6 @@ fn scan_writes(
             })
         }))
     })
-}
-
-fn describe_write(unix_ms: u64, write: &RecordedWrite<'_>) -> String {
-    let mut words = vec![write.position.to_string(), format_time(unix_ms), write.db.to_string()];
-    let args = iter_args(write.request).take(SHOWN_ARGS_MAX + 1).enumerate();
-    words.extend(args.map(|(index, arg)| match index {
-        0 => arg.to_ascii_uppercase().escape_ascii().to_string(),
-        SHOWN_ARGS_MAX => "...".to_owned(),
-        _ => quote_argument(arg),
-    }));
-    words.join(" ")
 }
 
 /// Escapes and shortens a key or other argument for a terminal.

@@ -48,6 +48,15 @@ use crate::{
 /// The command itself must then not be propagated.
 pub const COPIED_AS_VALUE: &[u8] = b":2\r\n";
 
+// Any replica ignores the case of a name, so its spelling can tell the reader of a backup why data
+// was deleted. The commands of clients are propagated in one case. Backups store these spellings.
+/// The names of the deletions of keys and fields that have expired or were evicted.
+pub const AUTO_DEL: &[u8] = b"DeL";
+/// See [`AUTO_DEL`].
+pub const AUTO_HDEL: &[u8] = b"HDeL";
+/// The name of the deletion of the keys that a `MIGRATE` has moved.
+pub const MIGRATED_DEL: &[u8] = b"dEl";
+
 /// A buffer of RESP-encoded commands for replicas.
 #[derive(Debug, Default)]
 pub struct EffectBuffer {
@@ -101,9 +110,12 @@ impl EffectBuffer {
         self.add(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]);
     }
 
-    /// Adds a command verbatim, under its canonical name.
+    /// Adds a command verbatim, under its canonical name or as [`MIGRATED_DEL`].
     pub fn add_verbatim(&mut self, spec: &CommandSpec, args: Args<'_>) {
-        let name = spec.name.split('|').next().unwrap_or_default().as_bytes();
+        let name = match args.get(0) {
+            Some(MIGRATED_DEL) if is_keyword(MIGRATED_DEL, spec.name) => MIGRATED_DEL,
+            _ => spec.name.split('|').next().unwrap_or_default().as_bytes(),
+        };
         let argv: Vec<&[u8]> = std::iter::once(name).chain(args.iter().skip(1)).collect();
         self.add(&argv);
     }
@@ -112,9 +124,9 @@ impl EffectBuffer {
     /// expired or evicted.
     pub fn add_removal(&mut self, removal: &AutoRemoval<'_>) {
         if removal.fields.is_empty() {
-            self.add(&[b"DEL", removal.key]);
+            self.add(&[AUTO_DEL, removal.key]);
         } else {
-            self.add(&[&[b"HDEL", removal.key], &removal.fields[..]].concat());
+            self.add(&[&[AUTO_HDEL, removal.key], &removal.fields[..]].concat());
         }
     }
 }

@@ -25,6 +25,7 @@ pub(crate) mod flush;
 pub(crate) mod prefetch;
 pub mod relations;
 pub(crate) mod scan;
+pub mod sizes;
 mod slot_keys;
 
 use eagle_pmem::{CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts};

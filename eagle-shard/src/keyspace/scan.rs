@@ -252,7 +252,7 @@ impl Shard {
 
     /// Whether a key has not expired, and is not in a foreign slot.
     #[inline]
-    fn is_listed(&self, record: Record<'_>, now: UnixMs) -> bool {
+    pub(super) fn is_listed(&self, record: Record<'_>, now: UnixMs) -> bool {
         record.expiry().is_none_or(|at| at > now.0) && !self.is_foreign_key(record.key())
     }
 

@@ -287,7 +287,7 @@ fn run_and_replay(seed: u64, config: &Config, requests: RequestGenerator) -> Rep
         "EAGLE_SEED={seed}: only primary {differ:#?}, only replica {extra:#?}"
     );
     let evictions = sim.cores.iter().map(|core| core.shard().stats.evicted).sum();
-    let deletes = stream.windows(7).filter(|bytes| bytes == b"\r\nDEL\r\n").count() as u64;
+    let deletes = stream.windows(7).filter(|bytes| bytes == b"\r\nDeL\r\n").count() as u64;
     ReplayCounts { keys: on_primary.len(), evictions, deletes }
 }
 

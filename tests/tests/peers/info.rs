@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use eagle_resp::RespValue;
-use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+use eagle_tests::{cluster::text, process::ServerProcess, raw_client::RawClient};
 
 /// The fields of Redis 8.8 that EagleDB lacks.
 const ONLY_REDIS_8: [&str; 25] = [
@@ -36,10 +36,7 @@ const ONLY_REDIS_8: [&str; 25] = [
 
 /// Names of the fields by section, in their order.
 fn fields(conn: &mut RawClient) -> BTreeMap<String, Vec<String>> {
-    let text = match conn.call(&["INFO", "everything"]) {
-        RespValue::Bulk(text) => String::from_utf8(text).expect("text"),
-        other => panic!("INFO is text, not {other:?}"),
-    };
+    let text = text(&conn.call(&["INFO", "everything"]));
     let mut sections: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut section = String::new();
     for line in text.lines().filter(|line| !line.is_empty()) {
@@ -108,6 +105,50 @@ fn fields_of_redis_8_are_present_or_listed() {
     }
     missing.sort_unstable();
     assert_eq!(missing, ONLY_REDIS_8);
+}
+
+#[test]
+#[ignore = "needs Redis"]
+fn key_sizes_are_those_of_redis() {
+    // Each type has lengths around the limits of bins and encodings, in two databases.
+    let servers = [ServerProcess::eagledb(&["--shards", "3"]), ServerProcess::redis8()];
+    let [ours, theirs] = servers.each_ref().map(|server| {
+        let mut conn = RawClient::connect(server.address());
+        conn.call(&["SET", "empty", ""]);
+        for len in [1, 2, 3, 4, 127, 128, 129, 1023, 1024, 5000] {
+            let items =
+                |between: &str| String::from_iter((0..len).map(|n| format!(" {n}{between}{n}")));
+            let (single, pairs) = (items("0"), items(" "));
+            conn.run_pipeline([
+                &*format!("SELECT {}", len % 2),
+                &format!("RPUSH list{len}{single}"),
+                &format!("SADD set{len}{single}"),
+                &format!("ZADD zset{len}{pairs}"),
+                &format!("HSET hash{len}{pairs}"),
+                &format!("HSET timed{len}{pairs}"),
+                &format!("HEXPIRE timed{len} 1000 FIELDS 1 0"),
+                &format!("SETRANGE bits{len} {} x", len * len),
+                &format!("SET number{len} {len}"),
+                &format!("XADD stream{len} * a 1"),
+            ]);
+        }
+        conn.call(&["INFO", "keysizes"])
+    });
+    assert_eq!(text(&ours), text(&theirs));
+    assert!(text(&ours).contains("db1_distrib_zsets_items:1=1,2=1,64=1,128=1,512=1"));
+}
+
+#[test]
+fn key_sizes_of_a_large_shard_are_estimated() {
+    // It has more keys than a sample, and a quarter of them are longer.
+    let node = ServerProcess::eagledb(&["--shards", "1", "--enable-debug-command", "yes"]);
+    let mut conn = RawClient::connect(node.address());
+    conn.run_pipeline(["DEBUG POPULATE 240000 short 10", "DEBUG POPULATE 80000 long 40"]);
+    let info = text(&conn.call(&["INFO", "keysizes"]));
+    let (short, long) = info.split_once(":8=").and_then(|it| it.1.split_once(",32=")).unwrap();
+    for (count, expected) in [(short, 240_000), (long, 80_000)] {
+        assert!(count.trim().parse::<u32>().unwrap().abs_diff(expected) < 2000, "{info}");
+    }
 }
 
 #[test]

@@ -152,6 +152,9 @@ impl RunningWorld<'_> {
                 Vec::from_iter(self.rounds.iter().flat_map(|round| round.permits.clone()));
             self.deployment.round.permits = self.permits.clone();
             backups::check_backup(&mut self.deployment, &mut self.spare, &self.audits, &permits)?;
+            if recipe.is_cluster() && recipe.has_any("slot-migration key-migration") {
+                backups::check_migrations(&mut self.deployment, &mut self.spare)?;
+            }
             if recipe.has("restore-if-empty") {
                 self.workload.disconnect();
                 folders::restore_at_start(&mut self.deployment)?;

@@ -8,7 +8,7 @@ use std::{
 use super::{SpoolUploader, UploadState};
 use crate::{
     backup::{
-        claim::{BackupClaim, ClaimHistory, ClaimKind, claim_name},
+        claim::{BackupClaim, ClaimHistory, ClaimKind, claim_name, transfer},
         continuation::write_bridge,
         error::BackupError,
         ownership::{ClaimCandidate, ForeignReason},
@@ -27,6 +27,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const FOREIGN_WATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// For this long a new owner may still prove to be a copy, so it shortens no retention.
 const PROBATION_PERIOD: Duration = Duration::from_secs(60);
+/// After the promotion of a replica, an operator has this long to stop or demote the primary before
+/// that takes the backup back.
+const DEMOTION_PERIOD: Duration = Duration::from_secs(5);
 /// How often a claim checks for a lease before it starts over.
 const LEASE_CHECKS_MAX: usize = 50;
 
@@ -39,6 +42,8 @@ pub(super) struct HeldClaim {
     next_number: u64,
     /// When it took over, and its predecessor's retention.
     takeover: Option<(Instant, u64)>,
+    /// When it first saw the claim of a promoted replica.
+    disputed_at: Option<Instant>,
 }
 
 impl HeldClaim {
@@ -70,7 +75,31 @@ impl SpoolUploader {
         state.watch_at.is_some_and(|at| {
             at <= Instant::now()
                 || state.foreign.is_some() && state.watched_groups != self.group_count()
-        })
+        }) || state.watched_data_set != self.shared.data_set.id() && self.may_follow_successor()
+    }
+
+    /// Whether it has claimed the backup, and has been made a replica of other data since.
+    fn may_follow_successor(&self) -> bool {
+        let config = self.shared.config().1;
+        !config.replica.primary.is_empty()
+            && !config.cluster.has_control_plane()
+            && self.shared.data_set.record().former_claim.is_some()
+    }
+
+    /// Returns the backup to the promoted replica from which it has reclaimed, if that has become
+    /// its primary. The promotion was a failover then, and no test.
+    fn yield_to_successor(&self, store: &BackupStore) -> Result<(), BackupError> {
+        let (record, history) = (self.shared.data_set.record(), ClaimHistory::read(store, None)?);
+        let is_of_successor = |claim: &BackupClaim| {
+            claim.kind == ClaimKind::Promotion && claim.superseded_data_set() == record.id
+        };
+        if history.head().is_some_and(|head| record.former_claim == Some(head.nonce))
+            && history.claims.iter().any(is_of_successor)
+        {
+            transfer(store, None, record.id)?;
+            tracing::info!("The backup continues on this server's new primary");
+        }
+        Ok(())
     }
 
     fn group_count(&self) -> usize {
@@ -79,9 +108,14 @@ impl SpoolUploader {
 
     pub(super) fn maintain_claims(&self, store: &BackupStore) -> Result<(), BackupError> {
         let (term, groups) = (PrimaryTerm::current(&self.shared), self.group_count());
+        let data_set = self.shared.data_set.id();
         match (self.spool.next_claim(), term) {
             (Some(pending), _) => self.claim_timeline(store, &pending, term)?,
             (None, Some(term)) => self.watch(store, term)?,
+            (None, None) if self.may_follow_successor() => {
+                self.yield_to_successor(store)?;
+                self.state().watched_data_set = data_set;
+            }
             (None, None) => {}
         }
         let mut state = self.state();
@@ -178,6 +212,13 @@ impl SpoolUploader {
             self.state().held = Some(HeldClaim { next_number: history.next_number, ..held });
             return Ok(());
         }
+        let is_promoted = history.head().is_some_and(|head| head.kind == ClaimKind::Promotion)
+            && !self.shared.config().1.cluster.has_control_plane();
+        let disputed_at = held.disputed_at.unwrap_or_else(Instant::now);
+        if is_promoted && disputed_at.elapsed() < DEMOTION_PERIOD {
+            self.state().held = Some(HeldClaim { disputed_at: Some(disputed_at), ..held });
+            return Ok(());
+        }
         let mut claim = BackupClaim { nonce: entropy(), kind, ..held.claim };
         if self.create_claim(store, &history, &mut claim, Some(term))? {
             tracing::warn!("Another server has claimed the backup. This one has taken it back");
@@ -214,7 +255,12 @@ impl SpoolUploader {
         }
         if verdict == Err(ForeignReason::Superseded) {
             tracing::warn!("Another server has continued this one's backup, so their data differ");
-            self.update_data_set(term, &|record| *record = DataSetRecord::random())?;
+            let id = self.held_claim().map(|held| held.claim.superseded_data_set());
+            let new = DataSetRecord {
+                id: id.unwrap_or_else(DataSetId::random),
+                ..DataSetRecord::default()
+            };
+            self.update_data_set(term, &|record| record.clone_from(&new))?;
         }
         let mut state = self.state();
         state.foreign = verdict.err();
@@ -311,8 +357,13 @@ impl SpoolUploader {
         let (url, data_set) = (self.url.to_string(), claim.data_set);
         let takeover = former_retention_s.map(|seconds| (Instant::now(), seconds));
         let takeover = self.held_claim().map_or(takeover, |held| held.takeover);
-        self.state().held =
-            Some(HeldClaim { next_number: claim.number + 1, claim, term, takeover });
+        self.state().held = Some(HeldClaim {
+            next_number: claim.number + 1,
+            claim,
+            term,
+            takeover,
+            disputed_at: None,
+        });
         self.update_data_set(term, &|record| {
             record.id = data_set;
             if !record.urls.contains(&url) {

@@ -74,6 +74,8 @@ pub(crate) enum StatsDetail {
     Counters,
     /// The histograms.
     Latencies,
+    /// The lengths of values, for which the shard reads keys.
+    KeySizes,
 }
 
 /// One core's counters since startup or `CONFIG RESETSTAT`.
@@ -498,6 +500,8 @@ pub struct StatsSnapshot {
         [Option<latency_events::LatencySample>; latency_events::LatencyEvent::ALL.len()],
     /// The work of its clients, by user, name and address.
     pub traffic: super::traffic::TrafficTable,
+    /// The lengths of its values, with [`StatsDetail::KeySizes`].
+    pub(crate) key_sizes: eagle_shard::keyspace::sizes::KeySizes,
     /// Its scripts and functions.
     pub scripts: ScriptStats,
 }
@@ -563,6 +567,9 @@ impl StatsSnapshot {
         }
         self.scripts.add(&other.scripts);
         self.traffic.add(&other.traffic);
+        for (bin, count) in &other.key_sizes {
+            *self.key_sizes.entry(*bin).or_default() += count;
+        }
         self.watching_clients.extend(&other.watching_clients);
         add_each(&mut self.subscription_counts, &other.subscription_counts);
         add_each(&mut self.tracking_counts, &other.tracking_counts);

@@ -34,7 +34,11 @@ impl DataSetId {
     pub(crate) const UNKNOWN: Self = Self(0);
 
     pub(crate) fn random() -> Self {
-        Self(getrandom::u64().unwrap_or_else(|_| fastrand::u64(..)).max(1))
+        Self::from_nonce(getrandom::u64().unwrap_or_else(|_| fastrand::u64(..)))
+    }
+
+    pub(crate) fn from_nonce(nonce: u64) -> Self {
+        Self(nonce.max(1))
     }
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     backup::{
         catalog::{BackupCatalog, RestoreTarget},
-        cluster::{changed_time_warning, plan_cluster, plan_group},
+        cluster::{plan_cluster, plan_group, plan_warnings},
         error::BackupError,
         name::{StreamPosition, TimelineId, format_time},
         reader::BackupReader,
@@ -65,9 +65,7 @@ impl RestoreArgs {
         catalog.selected = self.timeline;
         let plan = self.plan(reader, catalog, group, terminal)?;
         for part in &plan {
-            if let Some(warning) = changed_time_warning(catalog, part, self.target()) {
-                terminal.warn(&warning);
-            }
+            plan_warnings(catalog, part, self.target()).for_each(|line| terminal.warn(&line));
         }
         let restore_part = |part: &GroupRestore, dir: &Path| {
             restore(reader, catalog, part, dir, None)
@@ -156,7 +154,7 @@ impl RestoreArgs {
         };
         let group = match (group.or(timeline.and_then(|id| id.group)), timeline) {
             (Some(group), _) => group,
-            (None, Some(_)) => return Ok(vec![GroupRestore { target, slots: None }]),
+            (None, Some(_)) => return Ok(vec![GroupRestore::new(target, None)]),
             (None, None) => return plan_deployment(reader, catalog, target),
         };
         let alone = plan_group(reader, catalog, group, target)?;

@@ -21,8 +21,6 @@ use crate::{
     client::request_parser::iter_args,
 };
 
-const DELETIONS: [&str; 5] = ["DEL", "UNLINK", "FLUSHDB", "FLUSHALL", "FT.DROPINDEX"];
-
 /// What some writes have named.
 #[derive(Debug, Default)]
 struct WrittenData {
@@ -114,7 +112,7 @@ impl UndoScope {
                 Some(RestoreTarget::Time(end_ms)) => unix_ms <= end_ms,
                 _ => false,
             };
-            let is_deletion = DELETIONS.iter().any(|name| write.has_name(name));
+            let is_deletion = write.is_deletion();
             match rank(write.position).cmp(&rank(start)) {
                 Ordering::Less => {}
                 Ordering::Equal => scope.mistake.add(write),

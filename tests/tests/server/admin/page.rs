@@ -160,6 +160,23 @@ fn the_page_shows_keys_only_after_a_login() {
     assert!(!tab.wait_for_text("Log in as a user with admin rights").contains("token:"));
 }
 
+#[test]
+#[ignore = "needs Chromium"]
+fn the_page_names_the_source_of_short_connections() {
+    // Each connection is closed before the page could list it.
+    let (node, admin) = node(&["--shards", "2"]);
+    RawClient::connect(node.address()).run_pipeline(["ACL SETUSER cron on >secret +@all ~*"]);
+    let mut tab = BrowserTab::open(&format!("http://{admin}/"));
+    wait_until("the page has both names", || {
+        for _ in 0..20 {
+            let requests = ["HELLO 2 AUTH cron secret SETNAME report-job", "GET a"];
+            RawClient::connect(node.address()).run_pipeline(requests);
+        }
+        let table = tab.evaluate("document.getElementById('traffic').innerText").to_string();
+        ["user cron", "name report-job", "address 127.0.0.1"].iter().all(|it| table.contains(it))
+    });
+}
+
 /// Shows the page in a frame of a given width with canned responses, and lists each element that
 /// overflows itself or its card.
 const FRAME: &str = include_str!("frame.html");

@@ -13,7 +13,8 @@ use eagle_tests::{
 use tempfile::TempDir;
 
 use super::fixture::{
-    TestStore, await_state, call, copy_dir, new_dir, next_ms, run, stop, take_snapshot,
+    TestStore, await_state, await_upload, call, copy_dir, new_dir, next_ms, run, stop,
+    take_snapshot,
 };
 
 /// Starts a node from a group's backup. Also returns the slots that the tool prints.
@@ -191,6 +192,55 @@ fn a_whole_cluster_is_restored_with_an_open_slot_and_its_users() {
         assert_eq!(call(node.address(), "AUTH app password"), "OK");
     }
     assert_eq!(std::fs::read_dir(store.folder()).unwrap().count(), 2);
+}
+
+#[test]
+fn a_source_keeps_only_the_moved_keys_that_the_backup_of_its_importer_lacks() {
+    // That backup ends after the first key. The source's has a later snapshot, and later writes.
+    let store = TestStore::new();
+    let nodes =
+        form_cluster(&format!("--backup-url {} --enable-debug-command yes", store.url), "ok");
+    let [source, target] = nodes.each_ref().map(ServerProcess::address);
+    let migrate = |key: &str| format!("MIGRATE 127.0.0.1 {} {{b}}{key} 0 60000", target.port());
+    run(source, "MSET {b}consumed 1 {b}moved 1 {b}deleted 1");
+    run(target, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")));
+    run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
+    run(source, &migrate("consumed"));
+    run(target, "ASKING; DEL {b}consumed");
+    await_upload(target);
+    let early = new_dir();
+    copy_dir(&store.folder(), early.path());
+    run(source, &format!("{}; DEL {{b}}deleted", migrate("moved")));
+    take_snapshot(source);
+    run(source, "SET f later");
+    drop(nodes.map(|node| stop(node, "TERM")));
+    let found = store.lines("find", &["RESTORE"]);
+    let importer = found[0].split('/').next().expect("a group");
+    std::fs::remove_dir_all(store.folder().join(importer)).unwrap();
+    std::fs::rename(early.path().join(importer), store.folder().join(importer)).unwrap();
+
+    let live = ServerProcess::eagledb(&[]);
+    store.lines("restore", &["--into", &live.address().to_string()]);
+    let has_key = |key: &str| call(live.address(), &format!("EXISTS {key}")) == "Integer(1)";
+    let existing = ["{b}moved", "f", "{b}consumed", "{b}deleted"].map(has_key);
+    assert_eq!(existing, [true, true, false, false]);
+}
+
+#[test]
+fn a_standalone_server_does_not_expose_what_shared_users_have_protected() {
+    // The password was set by a command, so no configuration file has it.
+    let store = TestStore::new();
+    let nodes = form_cluster(&format!("--backup-url {}", store.url), "ok");
+    run(nodes[0].address(), "ACL SETUSER default >secret");
+    drop(nodes.map(|node| stop(node, "TERM")));
+    let (restored, dir) = (store.restore_dir(&[]).0, new_dir());
+    copy_dir(&restored.path().join("0"), dir.path());
+    let starts = |options: &str| {
+        let args = Vec::from_iter(options.split(' '));
+        ServerProcess::start_at(&eagledb_path(), &dir, free_port(), &[], &args).is_some()
+    };
+    assert!(!starts("--protected-mode no"));
+    assert!(starts("--protected-mode yes") && starts("--protected-mode no --requirepass other"));
 }
 
 #[test]

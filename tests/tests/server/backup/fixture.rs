@@ -99,7 +99,8 @@ impl TestStore {
     pub(crate) fn lines(&self, action: &str, args: &[&str]) -> Vec<String> {
         let (code, printed) = self.tool(action, args);
         assert_eq!(code, 0, "{printed}");
-        let is_result = |line: &&str| !line.starts_with("Read ") && !line.starts_with("No write ");
+        let remarks = ["Read ", "No write ", "Expiries and ", "The largest mass "];
+        let is_result = |line: &&str| !remarks.iter().any(|start| line.starts_with(start));
         printed.lines().filter(is_result).map(str::to_owned).collect()
     }
 

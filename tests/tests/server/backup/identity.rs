@@ -160,6 +160,38 @@ fn a_named_or_detached_copy_is_foreign_even_while_the_original_is_down() {
 }
 
 #[test]
+fn a_promoted_replica_has_the_backup_only_once_its_primary_follows_it() {
+    // The promotion is a test at first, and then becomes a failover.
+    let store = TestStore::new();
+    let old = store.start(&new_dir(), "", "ok");
+    let new = store.start(&new_dir(), &format!("--replicaof 127.0.0.1 {}", old.port()), "standby");
+    wait_until("the sync", || call(new.address(), "INFO").contains("link_status:up"));
+    run(new.address(), "REPLICAOF NO ONE; SET writer new");
+    await_state(new.address(), "foreign");
+    run(old.address(), "SET writer old");
+    await_upload(old.address());
+    assert_eq!(call(store.restore("").address(), "GET writer"), "old");
+    let options = format!("--replicaof 127.0.0.1 {}", new.port());
+    let _old = store.start(&stop(old, "TERM"), &options, "standby");
+    await_state(new.address(), "ok");
+    assert_eq!(call(store.restore("").address(), "GET writer"), "new");
+}
+
+#[test]
+fn a_spool_outlasts_a_change_of_the_url() {
+    // The first store is down, so the server gets another for a while.
+    let (store, other) = (TestStore::new(), TestStore::new());
+    let server = store.start(&new_dir(), "", "ok");
+    store.set_reachable(false);
+    run(server.address(), "SET spooled 1");
+    await_state(server.address(), "failing");
+    let dir = stop(other.start(&stop(server, "TERM"), "", "ok"), "TERM");
+    store.set_reachable(true);
+    stop(store.start(&dir, "", "ok"), "TERM");
+    store.position_of("spooled");
+}
+
+#[test]
 fn an_empty_server_waits_for_the_store_and_prefers_its_own_backup() {
     // Its configuration ignores AOFs. A second deployment begins with a time of the first.
     let (store, staging) = (TestStore::new(), TestStore::new());

@@ -1,8 +1,14 @@
 //! `backup restore --into`. The tests of clusters and groups restore into those.
 
-use eagle_tests::{process::ServerProcess, raw_client::RawClient};
+use std::time::Duration;
 
-use super::fixture::{TestStore, await_upload, call, new_dir, note_digest, run, write_megabytes};
+use eagle_tests::{
+    clock::TestClock, process::ServerProcess, raw_client::RawClient, wait::wait_until,
+};
+
+use super::fixture::{
+    TestStore, await_upload, call, new_dir, note_digest, run, stop, write_megabytes,
+};
 
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('one', function() return 'one' end)";
 
@@ -89,4 +95,26 @@ fn an_undo_brings_back_only_what_the_mistake_has_removed() {
     assert_eq!(existing, [false, true, true, false, false]);
     undo(&orders[0], &["--all-keys"]);
     assert_eq!(call(address, "DBSIZE"), "Integer(5)");
+}
+
+#[test]
+fn a_mass_deletion_is_found_among_expiries() {
+    // All keys match the pattern. An ordinary deletion precedes the mistake by two seconds.
+    let (mut store, clock) = (TestStore::new(), TestClock::new());
+    store.variables = clock.variables().map(|(name, value)| (name.into(), value.into())).into();
+    let server = store.start(&new_dir(), "", "ok");
+    let address = server.address();
+    (0..30).for_each(|n| run(address, &format!("SET user:{n} 1; SET user:t{n} 1 EX 1")));
+    run(address, "DEL user:29");
+    clock.advance(Duration::from_secs(2));
+    wait_until("the expiries", || call(address, "DBSIZE") == "Integer(29)");
+    (0..20).for_each(|n| run(address, &format!("DEL user:{n}")));
+    let server = store.start(&stop(server, "TERM"), "", "ok");
+    let (_, printed) = store.tool("find", &["user:*"]);
+    assert!(printed.matches(" DEL ").count() == 21 && printed.contains("shown: 30"), "{printed}");
+    assert!(store.tool("find", &["user:t0"]).1.contains(r#"DEL "user:t0" (expired or evicted)"#));
+    let (_, rest) = printed.split_once("named 20 keys: ").expect("a mass deletion");
+    let options = format!("{} --into {}", rest.lines().next().expect("a line"), server.address());
+    store.lines("restore", &Vec::from_iter(options.split(' ')));
+    assert_eq!(call(server.address(), "DBSIZE"), "Integer(29)");
 }

@@ -27,14 +27,6 @@ const END_RECORD: u8 = 3;
 /// A kind, a time by the clock of its group, and a payload.
 type Record = (u8, u64, Vec<u8>);
 
-/// A `MIGRATE`, with the times that its two groups have recorded.
-struct KeyMove {
-    key: &'static str,
-    importer: usize,
-    restored_ms: u64,
-    deleted_ms: u64,
-}
-
 struct ClusterHistory {
     rng: Rng,
     now_ms: u64,
@@ -44,13 +36,14 @@ struct ClusterHistory {
     owners: [usize; 2],
     version: u64,
     records: [Vec<Record>; 3],
-    moves: Vec<KeyMove>,
+    /// Its deletions of `MIGRATE` have their own spelling, unlike those of 0.4.0.
+    marks_migrations: bool,
 }
 
 impl ClusterHistory {
-    fn generate(seed: u64, may_repeat_slots: bool) -> Self {
+    fn generate(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let skew_ms_max = [0, 300, 3000][rng.usize(..3)];
+        let skew_ms_max = [0, 300, 3000, 15_000][rng.usize(..4)];
         let mut history = Self {
             now_ms: START_MS,
             skews_ms: [(); 3].map(|()| rng.u64(..=skew_ms_max)),
@@ -58,7 +51,7 @@ impl ClusterHistory {
             owners: [0, rng.usize(..2)],
             version: 0,
             records: Default::default(),
-            moves: Vec::new(),
+            marks_migrations: rng.u8(..4) > 0,
             rng,
         };
         history.publish(None);
@@ -69,8 +62,8 @@ impl ClusterHistory {
         }
         history.now_ms = FIRST_MIGRATION_MS;
         let drawn = [(); 4].map(|()| history.rng.usize(..2));
-        for index in if may_repeat_slots { &drawn[..] } else { &[0, 1][..] } {
-            history.migrate(*index);
+        for index in drawn {
+            history.migrate(index);
         }
         history
     }
@@ -83,10 +76,10 @@ impl ClusterHistory {
             self.publish(Some((slot, importer)));
         }
         for key in keys {
-            let restored_ms = self.write(importer, &format!("RESTORE {key} 0 value"));
+            self.write(importer, &format!("RESTORE {key} 0 value"));
             if !is_atomic {
-                let deleted_ms = self.write(source, &format!("DEL {key}"));
-                self.moves.push(KeyMove { key, importer, restored_ms, deleted_ms });
+                let name = if self.marks_migrations { "dEl" } else { "del" };
+                self.write(source, &format!("{name} {key}"));
             }
         }
         self.owners[index] = importer;
@@ -111,6 +104,7 @@ impl ClusterHistory {
             "migrating": Vec::from_iter(open.map(|(slot, _)| [slot; 2])),
             "importers": Map::from_iter(importers),
             "topology_version": self.version,
+            "marks_migrations": self.marks_migrations,
         });
         let mut groups = [0, 1, 2];
         self.rng.shuffle(&mut groups);
@@ -119,17 +113,15 @@ impl ClusterHistory {
         }
     }
 
-    fn write(&mut self, group: usize, line: &str) -> u64 {
+    fn write(&mut self, group: usize, line: &str) {
         let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        self.append(group, COMMANDS_RECORD, encode(&argv))
+        self.append(group, COMMANDS_RECORD, encode(&argv));
     }
 
-    /// Returns the time of the record.
-    fn append(&mut self, group: usize, kind: u8, payload: Vec<u8>) -> u64 {
+    fn append(&mut self, group: usize, kind: u8, payload: Vec<u8>) {
         self.now_ms += self.rng.u64(1..100);
         let unix_ms = self.now_ms + self.skews_ms[group];
         self.records[group].push((kind, unix_ms, payload));
-        unix_ms
     }
 
     /// A moment of the migrations, by the clock of a group.
@@ -193,7 +185,7 @@ impl RestoredGroup {
         let mut keys = BTreeSet::new();
         for request in log.split('*').skip(1) {
             let lines: Vec<&str> = request.lines().collect();
-            if lines[2] == "DEL" {
+            if lines[2].eq_ignore_ascii_case("DEL") {
                 keys.remove(lines[4]);
             } else {
                 keys.insert(lines[4].to_owned());
@@ -208,7 +200,7 @@ impl RestoredGroup {
 }
 
 /// Returns whether an importer has a key.
-fn check_restore(dir: &Path, may_lack: impl Fn(&str) -> bool, context: &str) -> bool {
+fn check_restore(dir: &Path, context: &str) -> bool {
     let folders = fs::read_dir(dir).expect("a folder").flatten();
     let groups: Vec<_> = folders.map(|entry| RestoredGroup::read(&entry.path())).collect();
     let mut has_open_slot = false;
@@ -218,7 +210,7 @@ fn check_restore(dir: &Path, may_lack: impl Fn(&str) -> bool, context: &str) -> 
         assert_eq!(owners.len(), 1, "{context}{groups:?}");
         for key in keys {
             let is_kept = groups.iter().any(|it| it.keys.contains(key));
-            assert!(is_kept || may_lack(key), "{key} is lost: {context}{groups:?}");
+            assert!(is_kept, "{key} is lost: {context}{groups:?}");
             for importer in others.iter().filter(|it| it.keys.contains(key)) {
                 has_open_slot =
                     importer.has_slot("importing", slot) && owners[0].has_slot("importing", slot);
@@ -232,10 +224,10 @@ fn check_restore(dir: &Path, may_lack: impl Fn(&str) -> bool, context: &str) -> 
 #[test]
 fn a_restore_during_migrations_has_each_slot_and_key() {
     // A third of the seeds restore a time. In the others, each backup ends at a random moment.
-    let mut counts = [0; 4];
+    let mut counts = [0; 3];
     for seed in seeds(0..SEEDS) {
         let has_time = seed.is_multiple_of(3);
-        let mut history = ClusterHistory::generate(seed, has_time);
+        let mut history = ClusterHistory::generate(seed);
         let times_ms = [0, 1, 2].map(|group| history.draw_time(group));
         let ends_ms = if has_time { [START_MS + 60_000; 3] } else { times_ms };
         // Each restore syncs many files.
@@ -248,18 +240,8 @@ fn a_restore_during_migrations_has_each_slot_and_key() {
         let is_refused =
             ["Choose another time", "does not cover"].iter().any(|it| printed.contains(it));
         assert_eq!(code, i32::from(is_refused && !has_time), "{context}");
-        // A limit that the manual states: the importer's backup has ended with its clock ahead.
-        let may_lack = |key: &str| {
-            let mut moves = history.moves.iter().filter(|it| it.key == key);
-            moves.any(|it| (it.deleted_ms + 1..=it.restored_ms).contains(&ends_ms[it.importer]))
-        };
-        let is_open = !is_refused && check_restore(dir.path(), may_lack, &context);
-        let events = [
-            is_refused,
-            is_open,
-            printed.contains("are left out"),
-            printed.contains("are included"),
-        ];
+        let is_open = !is_refused && check_restore(dir.path(), &context);
+        let events = [is_refused, is_open, printed.contains("are included")];
         counts.iter_mut().zip(events).for_each(|(count, event)| *count += u64::from(event));
     }
     let total = seeds(0..SEEDS).count() as u64;

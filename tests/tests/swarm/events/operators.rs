@@ -388,14 +388,14 @@ fn swap_roles(it: &mut WorldServers<'_>) -> RuleResult {
 }
 
 /// The node that serves one of the slots of [`TAGS`].
-fn owner(it: &WorldServers<'_>, slot: u16) -> Option<usize> {
+pub(crate) fn owner(it: &WorldServers<'_>, slot: u16) -> Option<usize> {
     let (tag, _) = TAGS.iter().find(|row| row.1 == slot)?;
     let line = format!("EXISTS {tag}");
     it.all().find(|index| matches!(it.node(*index).ask(&line), Some(RespValue::Integer(_))))
 }
 
 /// The slot of some cells, its owner, and another primary.
-fn draw_move(it: &mut WorldServers<'_>) -> Option<(u16, usize, usize)> {
+pub(crate) fn draw_move(it: &mut WorldServers<'_>) -> Option<(u16, usize, usize)> {
     let of_live = TAGS.iter().find(|(tag, _)| it.live_keys.iter().any(|key| key.starts_with(tag)));
     let slot = of_live.filter(|_| it.rng.bool()).unwrap_or(&TAGS[it.rng.usize(..TAGS.len())]).1;
     let source = owner(it, slot)?;
@@ -432,6 +432,12 @@ fn migrate_slots(it: &mut WorldServers<'_>) -> RuleResult {
 
 /// Moves a slot key by key, as `redis-cli --cluster reshard` does.
 fn migrate_keys(it: &mut WorldServers<'_>) -> RuleResult {
+    let is_possible = can_move_keys(it);
+    let drawn = draw_move(it).filter(|_| is_possible);
+    drawn.map_or(Ok(()), |drawn| move_keys(it, drawn, &mut |it| it.await_burst()))
+}
+
+pub(crate) fn can_move_keys(it: &WorldServers<'_>) -> bool {
     let is_idle = |it: &WorldServers<'_>, index| {
         let moves = it.node(index).ask("CLUSTER GETSLOTMIGRATIONS").as_ref().map(replies::show);
         let ended = |moves: &str| {
@@ -441,14 +447,21 @@ fn migrate_keys(it: &mut WorldServers<'_>) -> RuleResult {
         moves.is_some_and(|it| it.matches(" state ").count() == ended(&it).iter().sum::<usize>())
     };
     // A failover would leave the tool with a former primary.
-    let is_possible = (it.recipe.shape() == CLUSTER || !it.has_short_timeout)
-        && it.all().all(|index| is_idle(it, index));
-    let Some((slot, source, target)) = draw_move(it).filter(|_| is_possible) else { return Ok(()) };
+    (it.recipe.shape() == CLUSTER || !it.has_short_timeout)
+        && it.all().all(|index| is_idle(it, index))
+}
+
+/// Calls `before_batch` before each `MIGRATE`.
+pub(crate) fn move_keys(
+    it: &mut WorldServers<'_>,
+    (slot, source, target): (u16, usize, usize),
+    before_batch: &mut dyn FnMut(&mut WorldServers<'_>),
+) -> RuleResult {
     let (source_id, target_id, port) = (it.id(source), it.id(target), it.node(target).port);
     it.insist(target, &format!("CLUSTER SETSLOT {slot} IMPORTING {source_id}"))?;
     it.insist(source, &format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"))?;
     it.wait_until("a slot does not become empty", |it| {
-        it.await_burst();
+        before_batch(it);
         let count = it.rng.u8(1..20);
         let Some(RespValue::Array(keys)) =
             it.ask(source, &format!("CLUSTER GETKEYSINSLOT {slot} {count}"))

@@ -1,13 +1,15 @@
 //! A continuous backup must restore the state that the cells had at the time.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, path::PathBuf, process::Command, thread, time::Duration};
 
 use eagle_resp::RespValue;
 use eagle_tests::{process::eagledb_path, wait::TIMEOUT};
 
 use crate::{
     RuleResult,
+    cell::TAGS,
     deployment::{SKEW_MS_MAX, WorldServers},
+    events::operators,
     node::NodeProcess,
     operation::{CellCommand, CellOperation},
     oracle::{
@@ -20,6 +22,8 @@ use crate::{
 
 /// How far an undisturbed backup may lag: `backup-interval`, and much time for the upload.
 const LAG_MAX: Duration = Duration::from_secs(8);
+/// So many keys take several calls of `MIGRATE`.
+const MOVED_KEYS: usize = 40;
 
 /// Waits until the backup of each primary has reached the present.
 pub(crate) fn await_backup(it: &mut WorldServers<'_>, limit: Duration) -> RuleResult {
@@ -81,6 +85,73 @@ pub(crate) fn check_backup(
     Ok(())
 }
 
+/// Moves slots in both ways while the clocks advance, and restores drawn moments of that time.
+pub(crate) fn check_migrations(it: &mut WorldServers<'_>, spare: &mut NodeProcess) -> RuleResult {
+    for is_atomic in [false, true] {
+        let is_possible = operators::can_move_keys(it);
+        let Some(drawn @ (slot, source, target)) = operators::draw_move(it).filter(|_| is_possible)
+        else {
+            continue;
+        };
+        let tag = TAGS.iter().find(|row| row.1 == slot).expect("a tag").0;
+        let keys = Vec::from_iter((0..MOVED_KEYS).map(|number| format!("{tag}moved{number}")));
+        it.insist(source, &format!("MSET {} 1", keys.join(" 1 ")))?;
+        await_backup(it, TIMEOUT)?;
+        it.advance_clocks(SKEW_MS_MAX + 7);
+        let start_ms = it.wall_ms;
+        let mut pause = |it: &mut WorldServers<'_>| {
+            // The backup stamps a write when it polls, which takes real time.
+            thread::sleep(Duration::from_millis(40));
+            let step_ms = it.rng.u64(1..50);
+            it.advance_clocks(step_ms);
+        };
+        if is_atomic {
+            it.insist(target, &format!("CLUSTER MIGRATION IMPORT {slot} {slot}"))?;
+            it.wait_until("a migration does not end", |it| {
+                pause(it);
+                operators::owner(it, slot) == Some(target)
+            })?;
+        } else {
+            operators::move_keys(it, drawn, &mut pause)?;
+        }
+        pause(it);
+        let moments = [(); 2].map(|()| it.rng.u64(start_ms..it.wall_ms + SKEW_MS_MAX));
+        it.advance_clocks(SKEW_MS_MAX + 7);
+        await_backup(it, TIMEOUT)?;
+        for until_ms in moments {
+            restore(it, until_ms).map_err(|message| format!("a restore has failed: {message}"))?;
+            check_has_keys(it, spare, &keys, until_ms)?;
+            statistics::count("restores during migrations");
+        }
+        it.insist(target, &format!("DEL {}", keys.join(" ")))?;
+    }
+    Ok(())
+}
+
+fn check_has_keys(
+    it: &mut WorldServers<'_>,
+    spare: &mut NodeProcess,
+    keys: &[String],
+    until_ms: u64,
+) -> RuleResult {
+    let mut missing = keys.to_vec();
+    for dir in restored_folders(it) {
+        spare.wipe();
+        fs::rename(dir, &spare.dir).expect("a writable folder");
+        let mut connection = open_copy(it, spare, until_ms)?;
+        missing
+            .retain(|key| connection.call(&format!("EXISTS {key}")) != Some(RespValue::Integer(1)));
+        spare.kill();
+    }
+    missing.first().map_or(Ok(()), |key| Err(format!("a restore lacks a key: {key} at {until_ms}")))
+}
+
+fn restored_folders(it: &WorldServers<'_>) -> Vec<PathBuf> {
+    let top = it.top.join("restored");
+    let groups = it.all().map(|nth| top.join(nth.to_string())).filter(|dir| dir.exists());
+    if it.recipe.is_cluster() { groups.collect() } else { vec![top.clone()] }
+}
+
 fn restore(it: &WorldServers<'_>, until_ms: u64) -> RuleResult {
     let dir = it.top.join("restored");
     let _ = fs::remove_dir_all(&dir);
@@ -103,14 +174,11 @@ fn check_restored(
     audits: Vec<&OperationRecord>,
     wall_ms: u64,
 ) -> RuleResult {
-    let top = it.top.join("restored");
-    let groups = it.all().map(|nth| top.join(nth.to_string())).filter(|dir| dir.exists());
-    let dirs = if it.recipe.is_cluster() { groups.collect() } else { vec![top.clone()] };
     let audits = audits.into_iter().filter(|audit| is_saved(&audit.operation));
     let is_split = it.recipe.has("key-migration");
     let reads = audits.flat_map(|audit| if is_split { split(audit) } else { vec![audit.clone()] });
     let mut left = Vec::from_iter(reads.map(|read| (read, String::new())));
-    for dir in dirs {
+    for dir in restored_folders(it) {
         spare.wipe();
         fs::rename(dir, &spare.dir).expect("a writable folder");
         let mut connection = open_copy(it, spare, wall_ms)?;
