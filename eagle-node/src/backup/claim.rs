@@ -72,6 +72,9 @@ pub(super) struct BackupClaim {
     /// The timeline's first snapshot may lack damaged keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) lacks_keys: bool,
+    /// The number of its writer's first claim since that is a primary, or 0 if it is unknown.
+    #[serde(default)]
+    pub(super) first_number: u64,
     /// When it was created, by the store's clock.
     #[serde(skip)]
     pub(super) stored_ms: u64,

@@ -20,8 +20,8 @@ use super::{
     catalog::{BackupCatalog, RestoreTarget},
     error::BackupError,
     name::format_time,
-    reader::{BackupReader, WriteScanner},
-    restore::{GroupRestore, ReplayEvent, replay},
+    reader::{BackupReader, ReplayEvent, WriteScanner},
+    restore::{GroupRestore, replay},
     segment::{RecordKind, read_records},
     store::SegmentSpan,
 };
@@ -41,9 +41,9 @@ pub(super) struct SlotAssignment {
     importers: Option<BTreeMap<u16, GroupId>>,
     #[serde(default)]
     topology_version: u64,
-    /// The stream tells the deletions of `MIGRATE` from those of clients. It does since 0.5.0.
+    /// The stream has a receipt for each `MIGRATE`, as it does since 0.5.0.
     #[serde(default)]
-    marks_migrations: bool,
+    has_receipts: bool,
 }
 
 impl SlotAssignment {
@@ -58,12 +58,8 @@ impl SlotAssignment {
             topology_version: topology.version(),
             owners: owners.filter(|(_, slots)| !slots.is_empty()).collect(),
             migrating: topology.key_migrations().map(|(slot, _)| slot).collect(),
-            marks_migrations: true,
+            has_receipts: true,
         }
-    }
-
-    fn open_among(&self, slots: &SlotSet) -> SlotSet {
-        slots.without(&slots.without(&self.migrating))
     }
 }
 
@@ -259,7 +255,7 @@ pub(crate) fn plan_warnings(
     let unchecked = Some(&part.kept.unchecked).filter(|slots| !slots.is_empty()).map(|slots| {
         format!(
             "The slots {slots} were migrating before the oldest usable snapshot of their source. \
-             Keys that had moved by then are missing if the importer is restored to an earlier time"
+             Keys that had moved by then are missing if the importer's restore ends earlier"
         )
     });
     changed_time_warning(catalog, part, requested).into_iter().chain(unchecked)
@@ -348,12 +344,18 @@ fn snapshot_before(
     last.filter(|it| it.start() == it.end()).map_or(target, |it| RestoreTarget::Time(*it.end()))
 }
 
-/// Gives each slot to the group with the newest view that knew it as its own. The views are sorted.
+/// Gives each slot to its owner in the newest view, if [`complete_imports`] can advance that group.
+/// Otherwise to the group with the newest view that knew it as its own. The views are sorted.
 fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
     let newest = &views[0];
-    let (mut taken, mut shares) = (SlotSet::default(), Vec::new());
+    let agreed = |view: &GroupView| match view.target {
+        RestoreTarget::Time(_) if view.unix_ms == newest.unix_ms => newest.slots_of(view.group),
+        _ => SlotSet::default(),
+    };
+    let mut taken = views.iter().fold(SlotSet::default(), |all, view| all.with(&agreed(view)));
+    let mut shares = Vec::new();
     for view in views {
-        let mut owned = view.slots_of(view.group).without(&taken);
+        let mut owned = view.slots_of(view.group).without(&taken).with(&agreed(view));
         // It has left the cluster, or had not met the others yet.
         if !newest.assignment.owners.contains_key(&view.group) {
             owned = owned.without(&newest.assigned_slots());
@@ -499,7 +501,7 @@ mod tests {
         let owners = (0..).map(group_id).zip(owned.iter().map(|it| it.parse().unwrap())).collect();
         let importers = Some(importer.into_iter().map(|it| (3300, group_id(it))).collect());
         let migrating = importer.into_iter().map(|_| SlotId::of(b"b")).collect();
-        SlotAssignment { owners, migrating, importers, topology_version, marks_migrations: true }
+        SlotAssignment { owners, migrating, importers, topology_version, has_receipts: true }
     }
 
     fn latest_view(number: u8, unix_ms: u64, assignment: SlotAssignment) -> GroupView {

@@ -27,6 +27,8 @@ pub(super) struct ClaimCandidate<'a> {
     pub(super) last_claim: Option<(u64, u64)>,
     /// The same of its last successful claim, if it has been the primary ever since.
     pub(super) held_claim: Option<(u64, u64)>,
+    /// The number of its first claim in that time.
+    pub(super) first_number: u64,
     /// Raft has elected it, so no other primary of its group is legitimate.
     pub(super) is_elected: bool,
     pub(super) has_replicated: bool,
@@ -46,8 +48,11 @@ impl ClaimCandidate<'_> {
         let follows =
             |claim: &BackupClaim, (number, nonce)| claim.number >= number && claim.nonce != nonce;
         if let Some(held) = self.held_claim {
-            let is_of_copy = |claim: &BackupClaim| {
-                !matches!(claim.kind, ClaimKind::Reclaim | ClaimKind::Transfer)
+            // Of two that have been primaries all along, the earlier one is the original.
+            let is_of_copy = |claim: &BackupClaim| match claim.kind {
+                ClaimKind::Start | ClaimKind::Promotion | ClaimKind::Late => true,
+                ClaimKind::Reclaim => claim.first_number > self.first_number,
+                ClaimKind::Transfer => false,
             };
             // The response to its last claim may have got lost.
             return if !follows(head, held) || self.last_claim == Some((head.number, head.nonce)) {
@@ -96,7 +101,7 @@ mod tests {
         let data_set = DataSetId::random();
         let restored = ClaimCandidate { data_set, ..ClaimCandidate::default() };
         let restarted = ClaimCandidate { last_claim: Some((1, 1)), ..restored };
-        let running = ClaimCandidate { held_claim: Some((1, 1)), ..restarted };
+        let running = ClaimCandidate { held_claim: Some((1, 1)), first_number: 1, ..restarted };
         let upgraded = ClaimCandidate { knows_url: true, ..ClaimCandidate::default() };
         let cases: [(_, &[_], _); 14] = [
             (restored, &[Start], Ok(Start)),
@@ -110,14 +115,24 @@ mod tests {
             (running, &[Start], Ok(Reclaim)),
             (running, &[Reclaim], Err(Superseded)),
             (running, &[Promotion, Start], Ok(Reclaim)),
-            (running, &[Promotion, Reclaim], Err(Superseded)),
+            (running, &[Promotion, Promotion, Reclaim], Ok(Reclaim)),
             (upgraded, &[], Ok(Start)),
             (upgraded, &[Transfer, Start], Err(OtherDataSet)),
         ];
         for (candidate, later, expected) in cases {
-            let claims = [Start].iter().chain(later).zip(1..).map(|(&kind, number)| {
+            let claims = [Start].iter().chain(later).zip(1_u64..).map(|(&kind, number)| {
                 let (nonce, deployment) = (number, "shop".to_owned());
-                BackupClaim { number, nonce, kind, data_set, deployment, ..BackupClaim::default() }
+                // It reclaims for the claim before the last.
+                let first_number = number.saturating_sub(2);
+                BackupClaim {
+                    number,
+                    nonce,
+                    kind,
+                    data_set,
+                    deployment,
+                    first_number,
+                    ..BackupClaim::default()
+                }
             });
             let history = ClaimHistory { claims: claims.collect(), ..ClaimHistory::default() };
             assert_eq!(candidate.judge(&history), expected, "{candidate:?} after {later:?}");

@@ -12,13 +12,14 @@ use eagle_resp::{OwnedArgs, number::parse_u64};
 use eagle_shard::{
     command::{
         args::is_keyword,
-        effect::{AUTO_DEL, AUTO_HDEL, MIGRATED_DEL},
+        effect::{AUTO_DEL, AUTO_HDEL},
     },
     rdb::snapshot::{KeyContent, RdbError, RdbItem, RdbParser},
     spec::KeyFlags,
 };
 
 use super::{
+    cluster::SlotAssignment,
     error::BackupError,
     name::{ObjectName, StreamPosition},
     segment::{RecordKind, SegmentRecord},
@@ -26,7 +27,9 @@ use super::{
 };
 use crate::{
     client::request_parser::{RequestParser, SPLIT_MULTI_BEGIN, iter_args},
+    cluster::migration::receipt::MigrationReceipt,
     table::{self, FoundCommand},
+    topology::{IndexDefinitions, SharedUsers},
 };
 
 /// Most segments are small, so their downloads are limited by latency.
@@ -153,10 +156,20 @@ impl Read for SnapshotDownload<'_> {
     }
 }
 
+/// What a segment records.
+pub(super) enum ReplayEvent<'a> {
+    Write(&'a RecordedWrite<'a>),
+    Receipt(MigrationReceipt<'a>),
+    Slots(SlotAssignment),
+    Definitions(IndexDefinitions),
+    Users(SharedUsers),
+}
+
 /// A command of a segment that changes data.
 pub(crate) struct RecordedWrite<'a> {
     /// The position of its transaction.
     pub(crate) position: StreamPosition,
+    pub(crate) unix_ms: u64,
     pub(crate) db: u64,
     pub(crate) request: &'a [u8],
 }
@@ -166,21 +179,14 @@ impl RecordedWrite<'_> {
         iter_args(self.request).next().is_some_and(|own| own.eq_ignore_ascii_case(name.as_bytes()))
     }
 
-    /// Whether its name has exactly this spelling, which tells the reason for a deletion.
-    pub(super) fn is_spelled(&self, name: &[u8]) -> bool {
-        iter_args(self.request).next() == Some(name)
-    }
-
     /// Whether it deletes what has expired or was evicted.
     pub(crate) fn is_automatic(&self) -> bool {
-        self.is_spelled(AUTO_DEL) || self.is_spelled(AUTO_HDEL)
+        matches!(iter_args(self.request).next(), Some(AUTO_DEL | AUTO_HDEL))
     }
 
-    /// Whether it is a command that deletes whole keys, and no part of a `MIGRATE` or an expiry.
+    /// Whether it is a command that deletes whole keys, and no expiry.
     pub(crate) fn is_deletion(&self) -> bool {
-        DELETIONS.iter().any(|name| self.has_name(name))
-            && !self.is_automatic()
-            && !self.is_spelled(MIGRATED_DEL)
+        DELETIONS.iter().any(|name| self.has_name(name)) && !self.is_automatic()
     }
 
     pub(crate) fn keys(&self) -> Vec<&[u8]> {
@@ -220,6 +226,18 @@ impl WriteScanner {
         record: SegmentRecord<'_>,
         mut visit: impl FnMut(&RecordedWrite<'_>) -> io::Result<()>,
     ) -> Result<(), BackupError> {
+        self.scan_events(record, |event| match event {
+            ReplayEvent::Write(write) => visit(write),
+            _ => Ok(()),
+        })
+    }
+
+    /// Calls `visit` with each write and receipt of the next record.
+    pub(super) fn scan_events(
+        &mut self,
+        record: SegmentRecord<'_>,
+        mut visit: impl FnMut(ReplayEvent<'_>) -> io::Result<()>,
+    ) -> Result<(), BackupError> {
         if record.kind != RecordKind::Commands {
             return Ok(());
         }
@@ -240,14 +258,14 @@ impl WriteScanner {
                 is_in_multi = is_keyword(name, "MULTI");
             } else if is_keyword(name, "PING") {
                 is_in_split = request == SPLIT_MULTI_BEGIN;
+                let receipt = args.next().and_then(MigrationReceipt::parse);
+                receipt.map_or(Ok(()), |receipt| visit(ReplayEvent::Receipt(receipt)))?;
             } else if is_keyword(name, "SELECT") {
                 db = args.next().and_then(parse_u64).ok_or_else(invalid)?;
             } else if !["PUBLISH", "SPUBLISH", "REPLCONF"].iter().any(|it| is_keyword(name, it)) {
-                visit(&RecordedWrite {
-                    position: StreamPosition { timeline, sequence, index },
-                    db,
-                    request,
-                })?;
+                let position = StreamPosition { timeline, sequence, index };
+                let write = RecordedWrite { position, unix_ms: record.unix_ms, db, request };
+                visit(ReplayEvent::Write(&write))?;
             }
         }
         if is_in_multi || is_in_split || self.requests.pending_bytes() > 0 {

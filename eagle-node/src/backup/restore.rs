@@ -29,10 +29,10 @@ use eagle_shard::{
 
 use super::{
     catalog::{BackupCatalog, RestoreChain, RestoreTarget},
-    cluster::{KeptKeys, SlotAssignment, plan_cluster, undo_definition},
+    cluster::{KeptKeys, plan_cluster, undo_definition},
     error::BackupError,
     name::TimelineId,
-    reader::{BackupReader, RecordedWrite, WriteScanner},
+    reader::{BackupReader, RecordedWrite, ReplayEvent, WriteScanner},
     segment::{RecordKind, read_records},
     store::{SegmentSpan, StoredObject},
 };
@@ -44,7 +44,7 @@ use crate::{
         source::{RESTORED_DIR, RESTORED_MANIFEST},
     },
     shared::replication::data_set::{self, DataSetRecord},
-    topology::{GroupId, IndexDefinitions, SharedUsers, SlotSet},
+    topology::{GroupId, IndexDefinitions, SlotSet},
 };
 
 /// Begins the name of a folder that is being written.
@@ -239,14 +239,6 @@ pub(crate) fn missing_key_warning(snapshot: StoredObject, item: &RdbItem) -> Opt
     })
 }
 
-/// What a segment records.
-pub(super) enum ReplayEvent<'a> {
-    Write(&'a RecordedWrite<'a>),
-    Slots(SlotAssignment),
-    Definitions(IndexDefinitions),
-    Users(SharedUsers),
-}
-
 /// Calls `visit` with all that precedes the target. Returns the target's time, if it is reached.
 pub(super) fn replay(
     reader: BackupReader<'_>,
@@ -269,11 +261,14 @@ pub(super) fn replay(
                 RecordKind::Definitions => {
                     visit(ReplayEvent::Definitions(record.parse_json(name)?))?;
                 }
-                RecordKind::Commands => scanner.scan(record, |write| {
-                    if matches!(target, RestoreTarget::Position(at) if at == write.position) {
+                RecordKind::Commands => scanner.scan_events(record, |event| {
+                    if let (RestoreTarget::Position(at), ReplayEvent::Write(write)) =
+                        (target, &event)
+                        && at == write.position
+                    {
                         stop_ms = Some(record.unix_ms);
                     }
-                    if stop_ms.is_some() { Ok(()) } else { visit(ReplayEvent::Write(write)) }
+                    if stop_ms.is_some() { Ok(()) } else { visit(event) }
                 })?,
                 RecordKind::Users => visit(ReplayEvent::Users(record.parse_json(name)?))?,
                 RecordKind::Offset | RecordKind::End => {}

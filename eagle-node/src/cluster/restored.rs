@@ -68,13 +68,15 @@ impl RestoredNode {
         }
         let stored = Self::read_whole(config)?.unwrap_or_default().users.users;
         let default = stored.get("default").and_then(|user| user.line.as_deref());
-        let has_flags =
-            |line: &str| ["on", "nopass"].map(|it| line.split(' ').any(|own| own == it));
-        if default.is_none_or(|line| has_flags(line) == [true; 2]) {
+        let allows_all = |line: &str| {
+            ["on", "nopass", "~*", "+@all"].iter().all(|rule| line.split(' ').any(|it| it == *rule))
+                && !line.contains(" -")
+        };
+        if default.is_none_or(allows_all) {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "The restored data had a password, but only a group or cluster loads its shared users. \
+            "Shared users protected the restored data, but only a group or cluster loads them. \
              Set requirepass or 'protected-mode yes', or delete '{}'",
             Self::path(config).display()
         )))

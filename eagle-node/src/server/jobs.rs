@@ -29,8 +29,12 @@ use crate::{
         offload::OffloadJob,
     },
     datadir::{functions, index_definitions},
+    import::files::unix_ms,
     os::{ring_mesh::CoreWaker, threads::spawn_named},
-    replication::replica::{ReplicaController, role_file::record_rewritten_role},
+    replication::{
+        primary::{ReplEvent, ReplSender},
+        replica::{ReplicaController, role_file::record_rewritten_role},
+    },
     runtime::core_loop::jobs::{JobResult, SubmittedJob},
     shared::SharedState,
     topology::TopologyEntry,
@@ -49,6 +53,7 @@ pub(crate) struct JobContext {
     pub(crate) cluster: Option<Arc<ClusterHandle>>,
     /// Migrates slots, in a cluster.
     pub(crate) migrator: Option<Arc<SlotMigrator>>,
+    replicas: ReplSender,
     /// Runs offloaded commands: expensive ones that a core hands to a worker thread.
     offload_pool: Arc<OffloadPool>,
 }
@@ -59,8 +64,10 @@ impl JobContext {
         replica_controller: ReplicaController,
         cluster: Option<Arc<ClusterHandle>>,
         migrator: Option<Arc<SlotMigrator>>,
+        replicas: ReplSender,
     ) -> Self {
         Self {
+            replicas,
             loopback,
             replica_controller: Arc::new(replica_controller),
             cluster,
@@ -170,8 +177,10 @@ fn run_blocking_job(
         },
         JobTask::Migrate { args: argv, database, migrated } => {
             let (loopback, args) = (&context.loopback, argv.as_args());
+            let propagate = |ping| context.replicas.send(ReplEvent::Receipt(ping, unix_ms()));
+            let results = (migrated, &propagate as _);
             let has_keys =
-                migrate(loopback, shared, tls_proxy::connect, database.0, args, migrated)?;
+                migrate(loopback, shared, tls_proxy::connect, database.0, args, results)?;
             return Ok(i64::from(has_keys));
         }
         JobTask::ChangeIndexDefinitions(argv) => {

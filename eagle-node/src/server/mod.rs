@@ -243,7 +243,8 @@ fn start_services(
         resume_file,
     )?;
     let migrator = start::start_migrator(&loopback, shared, &replicas, cluster.as_ref())?;
-    Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, cluster, migrator)))
+    let jobs = JobContext::new(loopback, replica_controller, cluster, migrator, replicas.clone());
+    Ok((replicas, snapshots, jobs))
 }
 
 impl ServerNode {

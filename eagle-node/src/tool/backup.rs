@@ -232,7 +232,7 @@ fn verify(
         catalog.timelines.iter().flat_map(|of| &of.snapshots).copied().collect();
     terminal.expect(snapshots.iter().map(|snapshot| snapshot.bytes).sum());
     let (mut writes, mut keys) = (0_u64, 0_u64);
-    scan_writes(reader, catalog, &Vec::from_iter(&catalog.timelines), 0, terminal, |_, _| {
+    scan_writes(reader, catalog, &Vec::from_iter(&catalog.timelines), 0, terminal, |_| {
         writes += 1;
         Ok(())
     })?;
@@ -262,7 +262,7 @@ fn scan_writes(
     timelines: &[&StoredTimeline],
     since_ms: u64,
     terminal: &ToolOutput,
-    mut visit: impl FnMut(u64, &RecordedWrite<'_>) -> io::Result<()>,
+    mut visit: impl FnMut(&RecordedWrite<'_>) -> io::Result<()>,
 ) -> Result<(), BackupError> {
     for problem in catalog.missing_objects() {
         terminal.report_damage(Err(BackupError::NotCovered(problem)))?;
@@ -275,9 +275,12 @@ fn scan_writes(
     reader.read_segments(&segments, |name, bytes| {
         let mut scanner = WriteScanner::new(name);
         terminal.report_damage(read_records(name, bytes, |record| {
-            scanner.scan(record, |write| {
-                if record.unix_ms >= since_ms { visit(record.unix_ms, write) } else { Ok(()) }
-            })
+            scanner.scan(
+                record,
+                |write| {
+                    if record.unix_ms >= since_ms { visit(write) } else { Ok(()) }
+                },
+            )
         }))
     })
 }

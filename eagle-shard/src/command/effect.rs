@@ -48,14 +48,11 @@ use crate::{
 /// The command itself must then not be propagated.
 pub const COPIED_AS_VALUE: &[u8] = b":2\r\n";
 
-// Any replica ignores the case of a name, so its spelling can tell the reader of a backup why data
-// was deleted. The commands of clients are propagated in one case. Backups store these spellings.
-/// The names of the deletions of keys and fields that have expired or were evicted.
+/// The name of the deletion of a key that has expired or was evicted. Any replica ignores the case,
+/// and no client's command is propagated so. The spelling tells the reader of a backup the reason.
 pub const AUTO_DEL: &[u8] = b"DeL";
-/// See [`AUTO_DEL`].
+/// The same for hash fields.
 pub const AUTO_HDEL: &[u8] = b"HDeL";
-/// The name of the deletion of the keys that a `MIGRATE` has moved.
-pub const MIGRATED_DEL: &[u8] = b"dEl";
 
 /// A buffer of RESP-encoded commands for replicas.
 #[derive(Debug, Default)]
@@ -110,12 +107,9 @@ impl EffectBuffer {
         self.add(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]);
     }
 
-    /// Adds a command verbatim, under its canonical name or as [`MIGRATED_DEL`].
+    /// Adds a command verbatim, under its canonical name.
     pub fn add_verbatim(&mut self, spec: &CommandSpec, args: Args<'_>) {
-        let name = match args.get(0) {
-            Some(MIGRATED_DEL) if is_keyword(MIGRATED_DEL, spec.name) => MIGRATED_DEL,
-            _ => spec.name.split('|').next().unwrap_or_default().as_bytes(),
-        };
+        let name = spec.name.split('|').next().unwrap_or_default().as_bytes();
         let argv: Vec<&[u8]> = std::iter::once(name).chain(args.iter().skip(1)).collect();
         self.add(&argv);
     }

@@ -27,8 +27,8 @@ const SAMPLE_KEYS_MIN: usize = 1000;
 pub type KeySizes = BTreeMap<(u16, usize, usize), u64>;
 
 impl Shard {
-    /// Counts its keys by length. A sample stands for a large database, and the keys in memory
-    /// stand for those on disk.
+    /// Counts its keys by length. A sample stands for a large database. Keys that are only on disk
+    /// are left out, because those in memory are no sample of them.
     #[must_use]
     pub fn key_sizes(&self, now: UnixMs) -> KeySizes {
         let databases = || (0..self.databases_used()).map(DbId).filter(|db| self.len(*db) > 0);
@@ -43,8 +43,8 @@ impl Shard {
 
     fn sample_sizes(&self, db: DbId, wanted: usize, now: UnixMs, sizes: &mut KeySizes) {
         let key_index = &self.databases[usize::from(db.0)].key_index;
-        let mut counts = [[0_u64; usize::BITS as usize + 1]; MEASURED_TYPES.len()];
-        let (mut cursor, mut visited, mut measured) = (DashCursor::START, 0, 0_u64);
+        let mut counts = [[0_usize; usize::BITS as usize + 1]; MEASURED_TYPES.len()];
+        let (mut cursor, mut visited) = (DashCursor::START, 0);
         loop {
             key_index.scan(cursor, |entry, _| self.log.prefetch(offset_of(entry)));
             cursor = key_index.scan(cursor, |entry, pos| {
@@ -52,7 +52,6 @@ impl Shard {
                 if !self.is_entry_in_memory(entry) {
                     return;
                 }
-                measured += 1;
                 let found = FoundKey::new(&self.log, pos, entry);
                 if self.is_listed(self.record(found), now)
                     && let Some((kind, len)) = self.measure(found)
@@ -66,8 +65,8 @@ impl Shard {
         }
         for (kind, bins) in counts.iter().enumerate() {
             for (bits, count) in bins.iter().enumerate().filter(|(_, count)| **count > 0) {
-                let estimate = (count * self.len(db) as u64 + measured / 2) / measured;
-                sizes.insert((db.0, kind, 1 << bits >> 1), estimate);
+                let estimate = (count * self.len(db) + visited / 2) / visited;
+                sizes.insert((db.0, kind, 1 << bits >> 1), estimate as u64);
             }
         }
     }

@@ -1,15 +1,15 @@
 //! Keeps the keys of *open* slots, which migrate key by key.
 //!
 //! A `MIGRATE` is a write in the importer's stream, and then a `DEL` in the source's. The two
-//! streams are restored to unrelated points, so the rule needs no clock: **the source's `DEL`
-//! applies only if the importer's restore has received the key.** The restored nodes repair keys
-//! that both of them have.
+//! streams are restored to unrelated points. **The `DEL` applies only if the importer's restore
+//! reaches the point in its [receipt](crate::cluster::migration::receipt).** Both are times of the
+//! importer, so no two clocks are compared. The restored nodes repair keys that both have.
 
-use std::{borrow::Cow, io, slice};
+use std::{borrow::Cow, collections::BTreeMap, slice};
 
 use ahash::AHashMap;
 use eagle_resp::encode;
-use eagle_shard::{command::effect::MIGRATED_DEL, rdb::snapshot::RdbItem, slot::SlotId};
+use eagle_shard::slot::SlotId;
 
 use super::{GroupView, SlotAssignment};
 use crate::{
@@ -17,13 +17,16 @@ use crate::{
         catalog::{BackupCatalog, RestoreChain, RestoreTarget},
         error::BackupError,
         name::StreamPosition,
-        reader::{BackupReader, RecordedWrite},
-        restore::{GroupRestore, ReplayEvent, replay},
-        store::{SegmentSpan, StoredObject},
+        reader::{BackupReader, RecordedWrite, ReplayEvent},
+        restore::{GroupRestore, replay},
+        store::SegmentSpan,
     },
     client::request_parser::iter_args,
-    topology::{GroupId, SlotSet},
+    topology::SlotSet,
 };
+
+/// Backups of 0.4.0 have no receipts. The importer's clock is taken to be this much ahead at most.
+const ASSUMED_SKEW_MS: u64 = 1000;
 
 /// A database and a key.
 type QualifiedKey = (u64, Vec<u8>);
@@ -33,7 +36,7 @@ type QualifiedKey = (u64, Vec<u8>);
 pub(crate) struct KeptKeys {
     /// The positions of their deletions.
     deletions: AHashMap<QualifiedKey, StreamPosition>,
-    /// The slots that were open before its oldest snapshot, so that earlier moves are unknown.
+    /// The slots from which it may have moved such keys before its oldest snapshot.
     pub(super) unchecked: SlotSet,
 }
 
@@ -67,149 +70,131 @@ pub(super) fn keep_migrated_keys(
     views: &[GroupView],
     plan: &mut [GroupRestore],
 ) -> Result<(), BackupError> {
-    let read = |view, slots: &SlotSet| SlotHistory::read(reader, catalog, view, slots);
-    let view_of = |group| views.iter().find(|view| view.group == group).expect("it is planned");
-    let shares = Vec::from_iter(plan.iter().filter_map(|part| part.slots.clone()));
-    for (part, share) in plan.iter_mut().zip(&shares) {
-        let exports = view_of(share.group).exports(&share.owned);
-        let open: SlotSet = exports.keys().copied().filter_map(SlotId::new).collect();
-        if open.is_empty() {
-            continue;
+    for at in 0..plan.len() {
+        let Some(share) = &plan[at].slots else { continue };
+        let view = views.iter().find(|view| view.group == share.group).expect("it is planned");
+        let mut ends_ms = BTreeMap::new();
+        for (slot, group) in view.exports(&share.owned) {
+            let Some(slot) = SlotId::new(slot) else { continue };
+            // A restore has no keys of other slots.
+            let importer = plan.iter().find(|part| {
+                part.slots
+                    .as_ref()
+                    .is_some_and(|it| it.group == group && it.importing.contains(slot))
+            });
+            ends_ms.insert(slot, importer.map_or(Ok(0), |part| part.until_ms(catalog))?);
         }
-        let source = read(view_of(share.group), &open)?;
-        let moved = source.keys.into_iter().filter_map(|(key, at)| Some((key, at?)));
-        let mut deletions: AHashMap<_, _> = moved.collect();
-        for importer in &shares {
-            // Its restore has no keys of other slots.
-            let is_import = |slot: &SlotId| exports.get(&slot.get()) == Some(&importer.group);
-            let imports: SlotSet = importer.importing.iter().filter(is_import).collect();
-            if deletions.keys().any(|(_, key)| imports.contains(SlotId::of(key))) {
-                read(view_of(importer.group), &imports)?.remove_received(reader, &mut deletions)?;
-            }
+        if !ends_ms.is_empty() {
+            plan[at].kept = MoveScanner::read(reader, catalog, view, &ends_ms)?;
         }
-        part.kept = KeptKeys { deletions, unchecked: source.open_at_start };
     }
     Ok(())
 }
 
-/// What a group has recorded about some slots, up to the target of its restore.
-struct SlotHistory {
-    group: GroupId,
-    /// The snapshot that it follows, and those of the slots that were open then.
-    snapshot: StoredObject,
-    open_at_start: SlotSet,
-    /// Those that are open now, and those that it owns or imports.
-    open: SlotSet,
-    held: SlotSet,
-    marks_migrations: bool,
-    /// The keys that it has written since it holds their slots. A key has a position if its last
-    /// write was that of a `MIGRATE` from here.
-    keys: AHashMap<QualifiedKey, Option<StreamPosition>>,
+/// Reads the stream of a source, up to the target of its restore.
+struct MoveScanner<'a> {
+    /// For each slot that it exports, the first time that the importer's restore lacks.
+    ends_ms: &'a BTreeMap<SlotId, u64>,
+    /// The importer's time for each key that it is about to delete.
+    receipts: AHashMap<QualifiedKey, u64>,
+    /// The slots that are open, while the stream has no receipts.
+    open_without_receipts: SlotSet,
+    kept: KeptKeys,
 }
 
-impl SlotHistory {
-    /// Reads from the last snapshot at which the slots were closed, or else from the oldest.
+impl<'a> MoveScanner<'a> {
+    /// Begins at the last snapshot at which the slots were closed, or else at the oldest.
     fn read(
         reader: BackupReader<'_>,
         catalog: &BackupCatalog,
         view: &GroupView,
-        slots: &SlotSet,
-    ) -> Result<Self, BackupError> {
-        let chains = catalog.chains_for(Some(view.group), view.target)?;
-        let read_whole = || {
-            let mut chosen = &chains[0];
-            for older in &chains[1..] {
-                if open_at_start(reader, chosen, slots)?.is_empty() {
+        ends_ms: &'a BTreeMap<SlotId, u64>,
+    ) -> Result<KeptKeys, BackupError> {
+        let slots = ends_ms.keys().copied().collect();
+        let mut chains = catalog.chains_for(Some(view.group), view.target)?.into_iter();
+        let scan = |chain| Self::read_chain(reader, chain, view.target, ends_ms);
+        let mut kept = scan(chains.next().expect("there is one"))?;
+        if !kept.unchecked.is_empty() {
+            let mut chosen = None;
+            for chain in chains {
+                let is_closed = open_at_start(reader, &chain, &slots).is_ok_and(|it| it.is_empty());
+                chosen = Some(chain);
+                if is_closed {
                     break;
                 }
-                chosen = older;
             }
-            Self::read_chain(reader, chosen.clone(), view, slots)
-        };
-        match read_whole() {
-            // The restore itself needs only the shortest chain.
-            Err(BackupError::Damaged(..)) => {
-                Self::read_chain(reader, chains[0].clone(), view, slots)
+            match chosen.map(scan) {
+                // The restore itself needs only the shortest chain.
+                None | Some(Err(BackupError::Damaged(..))) => {}
+                Some(longer) => kept = longer?,
             }
-            result => result,
         }
+        Ok(kept)
     }
 
     fn read_chain(
         reader: BackupReader<'_>,
         mut chain: RestoreChain,
-        view: &GroupView,
-        slots: &SlotSet,
-    ) -> Result<Self, BackupError> {
-        let mut history = Self {
-            group: view.group,
-            snapshot: chain.snapshot,
-            open_at_start: open_at_start(reader, &chain, slots)?,
-            open: SlotSet::default(),
-            held: SlotSet::default(),
-            marks_migrations: false,
-            keys: AHashMap::new(),
+        target: RestoreTarget,
+        ends_ms: &'a BTreeMap<SlotId, u64>,
+    ) -> Result<KeptKeys, BackupError> {
+        let unchecked = open_at_start(reader, &chain, &ends_ms.keys().copied().collect())?;
+        let mut scanner = Self {
+            ends_ms,
+            receipts: AHashMap::new(),
+            open_without_receipts: SlotSet::default(),
+            kept: KeptKeys { deletions: AHashMap::new(), unchecked },
         };
-        reader.progress.expect(chain.narrow(reader.store, view.target)?);
+        reader.progress.expect(chain.narrow(reader.store, target)?);
         let mut visit = |event: ReplayEvent<'_>| {
             match event {
-                ReplayEvent::Slots(assignment) => history.add_assignment(&assignment, slots),
-                ReplayEvent::Write(write) => history.add_write(write),
+                ReplayEvent::Slots(assignment) => scanner.add_assignment(assignment),
+                ReplayEvent::Write(write) => scanner.add_write(write),
+                ReplayEvent::Receipt(receipt) => {
+                    let keys = receipt.keys.iter().map(|key| (receipt.db, key.to_vec()));
+                    scanner.receipts.extend(keys.map(|key| (key, receipt.importer_ms)));
+                }
                 _ => {}
             }
             Ok(())
         };
         replay(reader, &chain.inherited, RestoreTarget::Latest, &mut visit)?;
-        replay(reader, slice::from_ref(&chain.segments), view.target, &mut visit)?;
-        Ok(history)
+        replay(reader, slice::from_ref(&chain.segments), target, &mut visit)?;
+        Ok(scanner.kept)
     }
 
-    fn add_assignment(&mut self, assignment: &SlotAssignment, slots: &SlotSet) {
-        let open = assignment.open_among(slots);
-        let unowned = assignment.owners.get(&self.group).map(|owned| slots.without(owned));
-        let held = slots.without(unowned.as_ref().unwrap_or(slots)).with(&open);
-        if (&open, &held) != (&self.open, &self.held) {
-            self.keys.retain(|(_, key), deletion| {
-                deletion.take_if(|_| !open.contains(SlotId::of(key)));
-                held.contains(SlotId::of(key))
-            });
+    fn add_assignment(&mut self, assignment: SlotAssignment) {
+        let SlotAssignment { migrating, has_receipts, .. } = assignment;
+        // The keys of an earlier migration of a slot may have been deleted elsewhere.
+        if self.ends_ms.keys().any(|slot| !migrating.contains(*slot)) {
+            self.kept.deletions.retain(|(_, key), _| migrating.contains(SlotId::of(key)));
         }
-        (self.open, self.held, self.marks_migrations) = (open, held, assignment.marks_migrations);
+        self.open_without_receipts = if has_receipts { SlotSet::default() } else { migrating };
     }
 
     fn add_write(&mut self, write: &RecordedWrite<'_>) {
-        let is_migration =
-            write.is_spelled(if self.marks_migrations { MIGRATED_DEL } else { b"del" });
-        for key in write.keys().into_iter().filter(|key| self.held.contains(SlotId::of(key))) {
-            let has_moved = is_migration && self.open.contains(SlotId::of(key));
-            self.keys.insert((write.db, key.to_vec()), has_moved.then_some(write.position));
-        }
-    }
-
-    /// Removes the keys that this importer has received. Clients may have deleted them since.
-    fn remove_received(
-        &self,
-        reader: BackupReader<'_>,
-        deletions: &mut AHashMap<QualifiedKey, StreamPosition>,
-    ) -> Result<(), BackupError> {
-        deletions.retain(|key, _| !self.keys.contains_key(key));
-        let is_unknown = |key: &[u8]| self.open_at_start.contains(SlotId::of(key));
-        if !deletions.keys().any(|(_, key)| is_unknown(key)) {
-            return Ok(());
-        }
-        // The backup of a new group begins only once it imports.
-        reader.progress.expect(self.snapshot.bytes);
-        let mut db = 0;
-        reader.read_snapshot(self.snapshot, &mut io::sink(), |item| {
-            match item {
-                RdbItem::Database(number) => db = *number,
-                RdbItem::Key(key) if is_unknown(&key.name) => {
-                    deletions.remove(&(db, key.name.clone()));
+        for name in write.keys() {
+            let slot = SlotId::of(name);
+            let Some(&end_ms) = self.ends_ms.get(&slot) else { continue };
+            let key = (write.db, name.to_vec());
+            self.kept.deletions.remove(&key);
+            if !write.has_name("DEL") {
+                continue;
+            }
+            let assumed_ms =
+                self.open_without_receipts.contains(slot).then(|| write.unix_ms + ASSUMED_SKEW_MS);
+            match self.receipts.remove(&key).or(assumed_ms) {
+                Some(importer_ms) if importer_ms >= end_ms => {
+                    self.kept.deletions.insert(key, write.position);
+                }
+                // The importer then has the earlier keys too.
+                Some(_) if self.kept.unchecked.contains(slot) => {
+                    self.kept.unchecked =
+                        self.kept.unchecked.without(&[slot].into_iter().collect());
                 }
                 _ => {}
             }
-            Ok(())
-        })
+        }
     }
 }
 
@@ -225,7 +210,7 @@ fn open_at_start(
     let mut open = None;
     replay(reader, &[first], RestoreTarget::Latest, &mut |event| {
         if let ReplayEvent::Slots(assignment) = event {
-            open.get_or_insert_with(|| assignment.open_among(slots));
+            open.get_or_insert_with(|| slots.without(&slots.without(&assignment.migrating)));
         }
         Ok(())
     })?;

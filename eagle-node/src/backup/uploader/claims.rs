@@ -78,7 +78,7 @@ impl SpoolUploader {
         }) || state.watched_data_set != self.shared.data_set.id() && self.may_follow_successor()
     }
 
-    /// Whether it has claimed the backup, and has been made a replica of other data since.
+    /// Whether it has claimed the backup, and has been made a replica since.
     fn may_follow_successor(&self) -> bool {
         let config = self.shared.config().1;
         !config.replica.primary.is_empty()
@@ -90,11 +90,8 @@ impl SpoolUploader {
     /// its primary. The promotion was a failover then, and no test.
     fn yield_to_successor(&self, store: &BackupStore) -> Result<(), BackupError> {
         let (record, history) = (self.shared.data_set.record(), ClaimHistory::read(store, None)?);
-        let is_of_successor = |claim: &BackupClaim| {
-            claim.kind == ClaimKind::Promotion && claim.superseded_data_set() == record.id
-        };
         if history.head().is_some_and(|head| record.former_claim == Some(head.nonce))
-            && history.claims.iter().any(is_of_successor)
+            && history.claims.iter().any(|claim| claim.superseded_data_set() == record.id)
         {
             transfer(store, None, record.id)?;
             tracing::info!("The backup continues on this server's new primary");
@@ -304,6 +301,7 @@ impl SpoolUploader {
             deployment: &config.cluster.deployment_name,
             knows_url: self.knows_url(&record),
             last_claim: last_claim.map(|last| (last.number, last.nonce)),
+            first_number: held.as_ref().map_or(0, |held| held.claim.first_number),
             held_claim: held.map(|held| (held.claim.number, held.claim.nonce)),
             is_elected: config.cluster.has_control_plane(),
             has_replicated: false,
@@ -329,6 +327,7 @@ impl SpoolUploader {
     ) -> Result<bool, BackupError> {
         let head = history.head();
         claim.number = history.next_number;
+        claim.first_number = self.held_claim().map_or(claim.number, |held| held.claim.first_number);
         if claim.deployment.is_empty() {
             claim.deployment = head.map(|head| head.deployment.clone()).unwrap_or_default();
         }

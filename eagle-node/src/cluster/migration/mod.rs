@@ -29,7 +29,7 @@
 //! | `slot_stream`, [`slot_filter`] | the snapshot of the slots, and the later writes to them |
 //! | `definitions` | function libraries and search index definitions |
 //! | `rebalance` | how a new node takes its share of slots |
-//! | `migrate_command`, `interrupted`, `empty_check` | migration key by key, with `MIGRATE` |
+//! | `migrate_command`, `receipt`, `interrupted`, `empty_check` | migration key by key, with `MIGRATE` |
 
 mod attempt;
 pub mod context;
@@ -40,6 +40,7 @@ mod interrupted;
 mod lost_keys;
 pub(crate) mod migrate_command;
 mod rebalance;
+pub(crate) mod receipt;
 pub mod slot_filter;
 mod slot_stream;
 mod source;

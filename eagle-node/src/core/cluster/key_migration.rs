@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
-    command::{DEL, effect::MIGRATED_DEL},
+    command::DEL,
     slot::SlotId,
     spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits},
 };
@@ -67,7 +67,7 @@ impl Core {
         eagle_pmem::reached!("migrated_keys_on_both_nodes");
         for (part, (core, keys)) in shards.iter().enumerate() {
             let del_args: OwnedArgs =
-                [MIGRATED_DEL].into_iter().chain(keys.as_args().iter()).collect();
+                [&b"DEL"[..]].into_iter().chain(keys.as_args().iter()).collect();
             let meta = RequestMeta::plain(DEL, meta.db, meta.protocol);
             let context = meta.with_args(del_args.as_args(), now);
             let context = context.in_scope(RequestScope::Transaction);

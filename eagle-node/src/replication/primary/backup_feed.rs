@@ -227,6 +227,17 @@ impl ReplicationSource {
         }
     }
 
+    /// Adds a [receipt](crate::cluster::migration::receipt) to the stream.
+    pub(super) fn append_receipt(&mut self, command: &[u8], unix_ms: u64) {
+        if self.is_active && !self.is_relayed {
+            let unfed = (self.backlog.end(), self.merger.selected_db());
+            self.advance_backup(unix_ms);
+            self.backlog.append(command);
+            self.feed_commands(unfed);
+            self.publish_offset();
+        }
+    }
+
     /// Adds the cut of the current full sync, if the backup waits for one.
     pub(super) fn feed_cut(&mut self) {
         let (position, feed) = (self.repl_position(), &mut self.backup);

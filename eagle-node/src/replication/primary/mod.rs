@@ -125,6 +125,8 @@ pub enum ReplEvent {
     RewindJob(u64, Sender<RewindJob>),
     /// For that rewind, responds with the first bytes of a range of the stream, if it has them.
     ReadBacklog(u64, Range<u64>, Sender<Vec<u8>>),
+    /// A `PING` for the stream and the backup, with this Unix millisecond.
+    Receipt(Vec<u8>, u64),
     /// A request of the backup thread.
     Backup(FeedRequest, Sender<FeedResponse>),
 }
@@ -326,6 +328,7 @@ impl ReplicationSource {
             ReplEvent::SnapshotStreaming(number, socket) => self.backup.add_stream(number, socket),
             ReplEvent::RewindJob(number, reply_to) => self.send_rewind_job(number, &reply_to),
             ReplEvent::ReadBacklog(number, range, to) => self.send_backlog(number, range, &to),
+            ReplEvent::Receipt(command, unix_ms) => self.append_receipt(&command, unix_ms),
             ReplEvent::Backup(request, reply_to) => drop(reply_to.send(self.serve_backup(request))),
         }
     }

@@ -177,7 +177,8 @@ impl DataSetState {
     pub(crate) fn replace(&self, mut new: DataSetRecord) {
         let old = self.record();
         let is_other = new.id != old.id;
-        let replaced_claim = old.last_claim.filter(|_| is_other).map(|claim| claim.nonce);
+        let is_dropped = is_other || new.last_claim.is_none();
+        let replaced_claim = old.last_claim.filter(|_| is_dropped).map(|claim| claim.nonce);
         new.former_claim = replaced_claim.or(old.former_claim);
         new.final_snapshot = Some(0);
         if let Err(error) = self.update(|record| *record = new) {

@@ -13,13 +13,12 @@ use crate::{
         reader::{BackupReader, RecordedWrite},
     },
     client::request_parser::iter_args,
-    topology::GroupId,
 };
 
 const SHOWN_ARGS_MAX: usize = 8;
 /// A mass deletion has at least so many keys.
 const BURST_KEYS_MIN: u64 = 10;
-/// It includes the neighbours of the busiest second that have this fraction of its keys.
+/// It extends as far as its rate exceeds this fraction of that in the busiest second.
 const BURST_DIVISOR: u64 = 5;
 
 pub(super) fn find(
@@ -30,11 +29,12 @@ pub(super) fn find(
     terminal: &ToolOutput,
 ) -> Result<(), BackupError> {
     let (mut has_match, mut hidden, mut deletions) = (false, 0_u64, BTreeMap::new());
+    let mut is_command = false;
     let is_named = |key: &[u8]| key == name.as_bytes();
     let matches =
         |key: &[u8]| is_named(key) || glob::matches(name.as_bytes(), key, MatchCase::Sensitive);
     let timelines = Vec::from_iter(&catalog.timelines);
-    scan_writes(reader, catalog, &timelines, since_ms, terminal, |unix_ms, write| {
+    scan_writes(reader, catalog, &timelines, since_ms, terminal, |write| {
         let is_match = write.has_name(name)
             || iter_args(write.request).any(matches) && write.keys().into_iter().any(matches);
         // The history of a single key has its expiry.
@@ -44,11 +44,13 @@ pub(super) fn find(
         }
         has_match = true;
         if write.is_deletion() {
-            let of_group: &mut DeletionCounts =
-                deletions.entry(write.position.timeline.group).or_default();
-            of_group.add(unix_ms, write.position, write.keys().len() as u64);
+            let (unix_ms, position, keys) =
+                (write.unix_ms, write.position, write.keys().len() as u64);
+            let of_group: &mut Vec<_> = deletions.entry(position.timeline.group).or_default();
+            of_group.push(KeyDeletion { unix_ms, position, keys });
+            is_command |= write.has_name(name);
         }
-        terminal.print(&describe_write(unix_ms, write))
+        terminal.print(&describe_write(write))
     })?;
     if !has_match {
         terminal.warn("No write has this command name or key");
@@ -56,14 +58,29 @@ pub(super) fn find(
     if hidden > 0 {
         terminal.warn(&format!("Expiries and evictions that are not shown: {hidden}"));
     }
-    for (group, counts) in deletions {
-        counts.largest_burst().inspect(|burst| terminal.warn(&burst.describe(group)));
+    for (group, all) in deletions {
+        let burst = largest_burst(&all);
+        let keys: u64 = burst.iter().map(|it| it.keys).sum();
+        if keys >= BURST_KEYS_MIN {
+            let group = group.map(|id| format!(" in group {id}")).unwrap_or_default();
+            let (first, last) = (&burst[0], &burst[burst.len() - 1]);
+            let pattern = format!(" --match '{}'", name.replace('\'', r"'\''"));
+            terminal.warn(&format!(
+                "The largest mass deletion{group} began at {}, and named {keys} keys: --until {} \
+                 --through {}{}",
+                format_time(first.unix_ms),
+                first.position,
+                last.position,
+                if is_command { "" } else { &pattern },
+            ));
+        }
     }
     Ok(())
 }
 
-fn describe_write(unix_ms: u64, write: &RecordedWrite<'_>) -> String {
-    let mut words = vec![write.position.to_string(), format_time(unix_ms), write.db.to_string()];
+fn describe_write(write: &RecordedWrite<'_>) -> String {
+    let mut words =
+        vec![write.position.to_string(), format_time(write.unix_ms), write.db.to_string()];
     let args = iter_args(write.request).take(SHOWN_ARGS_MAX + 1).enumerate();
     words.extend(args.map(|(index, arg)| match index {
         0 => arg.to_ascii_uppercase().escape_ascii().to_string(),
@@ -74,49 +91,29 @@ fn describe_write(unix_ms: u64, write: &RecordedWrite<'_>) -> String {
     words.join(" ")
 }
 
-/// Consecutive deletions.
-#[derive(Clone, Copy, Debug)]
-struct DeletionRun {
-    start_ms: u64,
-    first: StreamPosition,
-    last: StreamPosition,
+#[derive(Debug)]
+struct KeyDeletion {
+    unix_ms: u64,
+    position: StreamPosition,
     keys: u64,
 }
 
-impl DeletionRun {
-    fn describe(&self, group: Option<GroupId>) -> String {
-        let Self { start_ms, first, last, keys } = *self;
-        let group = group.map(|id| format!(" in group {id}")).unwrap_or_default();
-        format!(
-            "The largest mass deletion{group} began at {}, and named {keys} keys: --until {first} \
-             --through {last}",
-            format_time(start_ms)
-        )
-    }
-}
-
-/// The deletions of one stream, in runs of up to a second.
-#[derive(Debug, Default)]
-struct DeletionCounts(Vec<DeletionRun>);
-
-impl DeletionCounts {
-    fn add(&mut self, unix_ms: u64, at: StreamPosition, keys: u64) {
-        match self.0.last_mut().filter(|run| unix_ms.abs_diff(run.start_ms) < 1000) {
-            Some(run) => (run.last, run.keys) = (at, run.keys + keys),
-            None => self.0.push(DeletionRun { start_ms: unix_ms, first: at, last: at, keys }),
+/// The consecutive deletions with the most keys above a steady rate. Ordinary deletions before and
+/// after a mistake fall below that rate.
+fn largest_burst(all: &[KeyDeletion]) -> &[KeyDeletion] {
+    let seconds = all.chunk_by(|one, next| one.unix_ms / 1000 == next.unix_ms / 1000);
+    let peak: u64 = seconds.map(|it| it.iter().map(|it| it.keys).sum()).max().unwrap_or(0);
+    let (mut best, mut start, mut excess) = ((0, 0..0), 0, 0_u64);
+    for (at, deletion) in all.iter().enumerate() {
+        let gap_ms = deletion.unix_ms.abs_diff(all[at.saturating_sub(1)].unix_ms);
+        excess = excess.saturating_sub(gap_ms.saturating_mul(peak));
+        if excess == 0 {
+            start = at;
+        }
+        excess += deletion.keys * 1000 * BURST_DIVISOR;
+        if excess > best.0 {
+            best = (excess, start..at + 1);
         }
     }
-
-    fn largest_burst(&self) -> Option<DeletionRun> {
-        let peak = self.0.iter().map(|run| run.keys).max()?;
-        let is_busy = |run: &DeletionRun| run.keys * BURST_DIVISOR >= peak;
-        let bursts = self.0.chunk_by(|run, next| {
-            is_busy(run) && is_busy(next) && next.start_ms.abs_diff(run.start_ms) < 3000
-        });
-        let bursts = bursts.map(|runs| {
-            let (last, keys) = (runs[runs.len() - 1].last, runs.iter().map(|run| run.keys).sum());
-            DeletionRun { last, keys, ..runs[0] }
-        });
-        bursts.max_by_key(|burst| burst.keys).filter(|burst| burst.keys >= BURST_KEYS_MIN)
-    }
+    &all[best.1]
 }

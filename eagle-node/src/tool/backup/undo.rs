@@ -106,10 +106,10 @@ impl UndoScope {
             return Err(BackupError::NotCovered("--through must not precede --until".to_owned()));
         }
         let mut scope = Self::default();
-        let mut visit = |unix_ms, write: &RecordedWrite<'_>| {
+        let mut visit = |write: &RecordedWrite<'_>| {
             let is_covered = match through {
                 Some(RestoreTarget::Position(end)) => rank(write.position) <= rank(end),
-                Some(RestoreTarget::Time(end_ms)) => unix_ms <= end_ms,
+                Some(RestoreTarget::Time(end_ms)) => write.unix_ms <= end_ms,
                 _ => false,
             };
             let is_deletion = write.is_deletion();
@@ -137,7 +137,7 @@ impl UndoScope {
         let others = catalog.timelines.iter().filter(|it| it.id.group != start.timeline.group);
         let others =
             Vec::from_iter(others.filter(|it| it.id.group.and(start.timeline.group).is_some()));
-        scan_writes(reader, catalog, &others, since_ms, terminal, |_, write| {
+        scan_writes(reader, catalog, &others, since_ms, terminal, |write| {
             scope
                 .later
                 .keys

@@ -206,6 +206,7 @@ fn a_source_keeps_only_the_moved_keys_that_the_backup_of_its_importer_lacks() {
     run(target, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")));
     run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
     run(source, &migrate("consumed"));
+    next_ms();
     run(target, "ASKING; DEL {b}consumed");
     await_upload(target);
     let early = new_dir();
@@ -228,10 +229,14 @@ fn a_source_keeps_only_the_moved_keys_that_the_backup_of_its_importer_lacks() {
 
 #[test]
 fn a_standalone_server_does_not_expose_what_shared_users_have_protected() {
-    // The password was set by a command, so no configuration file has it.
+    // A command has restricted the default user, so no configuration file says so.
+    ["resetpass >secret", "-@all +ping"].into_iter().for_each(assert_needs_protection);
+}
+
+fn assert_needs_protection(rules: &str) {
     let store = TestStore::new();
     let nodes = form_cluster(&format!("--backup-url {}", store.url), "ok");
-    run(nodes[0].address(), "ACL SETUSER default >secret");
+    run(nodes[0].address(), &format!("ACL SETUSER default {rules}"));
     drop(nodes.map(|node| stop(node, "TERM")));
     let (restored, dir) = (store.restore_dir(&[]).0, new_dir());
     copy_dir(&restored.path().join("0"), dir.path());

@@ -115,6 +115,7 @@ fn a_mass_deletion_is_found_among_expiries() {
     assert!(store.tool("find", &["user:t0"]).1.contains(r#"DEL "user:t0" (expired or evicted)"#));
     let (_, rest) = printed.split_once("named 20 keys: ").expect("a mass deletion");
     let options = format!("{} --into {}", rest.lines().next().expect("a line"), server.address());
-    store.lines("restore", &Vec::from_iter(options.split(' ')));
+    assert!(options.contains(" --match 'user:*'"), "{options}");
+    store.lines("restore", &Vec::from_iter(options.split(' ').map(|it| it.trim_matches('\''))));
     assert_eq!(call(server.address(), "DBSIZE"), "Integer(29)");
 }

@@ -36,8 +36,8 @@ struct ClusterHistory {
     owners: [usize; 2],
     version: u64,
     records: [Vec<Record>; 3],
-    /// Its deletions of `MIGRATE` have their own spelling, unlike those of 0.4.0.
-    marks_migrations: bool,
+    /// Those of 0.4.0 have none, and need clocks that agree within a second.
+    has_receipts: bool,
 }
 
 impl ClusterHistory {
@@ -51,7 +51,7 @@ impl ClusterHistory {
             owners: [0, rng.usize(..2)],
             version: 0,
             records: Default::default(),
-            marks_migrations: rng.u8(..4) > 0,
+            has_receipts: skew_ms_max > 1000 || rng.bool(),
             rng,
         };
         history.publish(None);
@@ -78,8 +78,13 @@ impl ClusterHistory {
         for key in keys {
             self.write(importer, &format!("RESTORE {key} 0 value"));
             if !is_atomic {
-                let name = if self.marks_migrations { "dEl" } else { "del" };
-                self.write(source, &format!("{name} {key}"));
+                let importer_ms = (self.now_ms + self.skews_ms[importer]).to_string();
+                let fields = encode(&[importer_ms.as_bytes(), b"0", key.as_bytes()]);
+                let receipt = encode(&[b"PING", &[&b"eagle-moved"[..], &fields].concat()]);
+                if self.has_receipts {
+                    self.append(source, COMMANDS_RECORD, receipt);
+                }
+                self.write(source, &format!("DEL {key}"));
             }
         }
         self.owners[index] = importer;
@@ -104,7 +109,7 @@ impl ClusterHistory {
             "migrating": Vec::from_iter(open.map(|(slot, _)| [slot; 2])),
             "importers": Map::from_iter(importers),
             "topology_version": self.version,
-            "marks_migrations": self.marks_migrations,
+            "has_receipts": self.has_receipts,
         });
         let mut groups = [0, 1, 2];
         self.rng.shuffle(&mut groups);
@@ -185,7 +190,7 @@ impl RestoredGroup {
         let mut keys = BTreeSet::new();
         for request in log.split('*').skip(1) {
             let lines: Vec<&str> = request.lines().collect();
-            if lines[2].eq_ignore_ascii_case("DEL") {
+            if lines[2] == "DEL" {
                 keys.remove(lines[4]);
             } else {
                 keys.insert(lines[4].to_owned());
