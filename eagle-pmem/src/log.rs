@@ -613,6 +613,14 @@ impl Log {
         prefetch_line(start.wrapping_add(64));
     }
 
+    /// Also prefetches the third line. A record begins anywhere in the first, so a value of 100
+    /// bytes usually reaches it.
+    #[inline(always)]
+    pub fn prefetch_with_value(&self, offset: PoolOffset) {
+        self.prefetch(offset);
+        self.prefetch_rest(offset, 128);
+    }
+
     /// Prefetches the further cache lines of a record that has about this size.
     #[inline(always)]
     pub fn prefetch_rest(&self, offset: PoolOffset, bytes: usize) {

@@ -544,7 +544,7 @@ impl Shard {
     #[inline]
     pub fn prefetch_record(&self, db: DbId, at: LookupHint) -> Option<IndexEntry> {
         let entry = self.databases[usize::from(db.0)].key_index.likely_match(at)?;
-        self.log.prefetch(offset_of(entry));
+        self.log.prefetch_with_value(offset_of(entry));
         self.log.prefetch_dead_bitmap(offset_of(entry));
         (entry.tag() != ValueType::String.number()).then_some(entry)
     }
@@ -553,7 +553,7 @@ impl Shard {
     #[inline]
     pub fn prefetch_record_for_read(&self, db: DbId, at: LookupHint) {
         if let Some(entry) = self.databases[usize::from(db.0)].key_index.likely_match(at) {
-            self.log.prefetch(offset_of(entry));
+            self.log.prefetch_with_value(offset_of(entry));
         }
     }
 

@@ -105,11 +105,11 @@ fn add_user_line(acl: &mut Acl, line: &[u8], channels: ChannelDefault) -> Vec<Us
     if acl.users.contains_key(*name) {
         return vec![UserLineError::DuplicateUser(text(name))];
     }
-    let user = acl.users.entry(name.to_vec()).or_insert(AclUser::new(name, 0, channels).into());
+    acl.users.insert_mut(name.to_vec(), AclUser::new(name, 0, channels).into());
     let Ok(rules) = user::join_selector_args(rules) else {
         return vec![UserLineError::UnmatchedParenthesis];
     };
-    let user = std::sync::Arc::make_mut(user);
+    let user = acl.user_mut(name);
     let failures = rules
         .iter()
         .map(|rule| rule.trim_ascii())

@@ -141,8 +141,8 @@ impl Acl {
 
     /// Sets whether all users are provisional.
     pub(crate) fn set_provisional(&mut self, is_provisional: bool) {
-        for user in self.users.values_mut().filter(|user| user.is_provisional != is_provisional) {
-            Arc::make_mut(user).is_provisional = is_provisional;
+        for user in self.users.clone().values().filter(|it| it.is_provisional != is_provisional) {
+            self.user_mut(user.name()).is_provisional = is_provisional;
         }
     }
 }

@@ -25,7 +25,9 @@ mod unavailable;
 pub(crate) mod unconfirmed;
 pub mod user;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
+
+use rpds::RedBlackTreeMapSync;
 
 pub use self::{
     selector::{AclDenial, ChannelDefault},
@@ -118,7 +120,7 @@ impl SetUserError {
 /// All users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
-    users: BTreeMap<Vec<u8>, Arc<AclUser>>,
+    users: RedBlackTreeMapSync<Vec<u8>, Arc<AclUser>>,
     /// The ID of the next new user.
     next_user_id: u64,
     /// Those of all users, also of deleted ones.
@@ -130,7 +132,7 @@ impl Default for Acl {
     fn default() -> Self {
         let default = Arc::new(AclUser::unrestricted(DEFAULT_USER, 0));
         Self {
-            users: BTreeMap::from([(DEFAULT_USER.to_vec(), default)]),
+            users: RedBlackTreeMapSync::default().insert(DEFAULT_USER.to_vec(), default),
             next_user_id: 1,
             late_changes: Default::default(),
         }
@@ -190,7 +192,7 @@ impl Acl {
                 return Err(SetUserError::Rule(rule, error));
             }
         }
-        changed.users.insert(name.to_vec(), Arc::new(user));
+        changed.users.insert_mut(name.to_vec(), Arc::new(user));
         Ok(changed)
     }
 
@@ -199,8 +201,7 @@ impl Acl {
     #[must_use]
     pub fn without_users(&self, names: &[&[u8]]) -> (Self, usize) {
         let mut changed = self.clone();
-        let removed =
-            |name: &&&[u8]| **name != DEFAULT_USER && changed.users.remove(**name).is_some();
+        let removed = |name: &&&[u8]| **name != DEFAULT_USER && changed.users.remove_mut(**name);
         let count = names.iter().filter(removed).count();
         (changed, count)
     }
@@ -216,15 +217,15 @@ impl Acl {
         line: &[u8],
         outdated_since_us: Option<u64>,
     ) -> Result<(), file::AclFileError> {
-        let mut parsed = file::parse(line, "line", ChannelDefault::None);
-        let user = parsed.as_mut().ok().and_then(|acl| acl.users.remove(name));
+        let parsed = file::parse(line, "line", ChannelDefault::None);
+        let user = parsed.as_ref().ok().and_then(|acl| acl.user(name).cloned());
         let mut user = user.unwrap_or_else(|| AclUser::new(name, 0, ChannelDefault::None).into());
         let user_id = self.user(name).map_or(self.next_user_id, |known| known.id());
         self.next_user_id += u64::from(user_id == self.next_user_id);
         Arc::make_mut(&mut user).set_id(user_id);
         let earlier = self.user(name).map(|known| known.late_changes).unwrap_or_default();
         Arc::make_mut(&mut user).late_changes = earlier.with(outdated_since_us);
-        self.users.insert(name.to_vec(), user);
+        self.users.insert_mut(name.to_vec(), user);
         parsed.map(drop)
     }
 
@@ -235,7 +236,7 @@ impl Acl {
         let mut user = (**self.default_user()).clone();
         user.set_password(password);
         let mut changed = self.clone();
-        changed.users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
+        changed.users.insert_mut(DEFAULT_USER.to_vec(), Arc::new(user));
         changed
     }
 
@@ -250,7 +251,7 @@ impl Acl {
     /// preserves the IDs of users that exist in both.
     pub(crate) fn inherit_user_ids(mut self, current: &Self) -> Self {
         self.next_user_id = current.next_user_id;
-        for (name, user) in &mut self.users {
+        for name in self.users.clone().keys() {
             let user_id = current.user(name).map_or_else(
                 || {
                     self.next_user_id += 1;
@@ -258,12 +259,17 @@ impl Acl {
                 },
                 |old| old.id(),
             );
-            Arc::make_mut(user).set_id(user_id);
+            self.user_mut(name).set_id(user_id);
         }
-        let user_id = current.default_user().id();
-        let default = || Arc::new(AclUser::unrestricted(DEFAULT_USER, user_id));
-        self.users.entry(DEFAULT_USER.to_vec()).or_insert_with(default);
+        if self.user(DEFAULT_USER).is_none() {
+            let default = AclUser::unrestricted(DEFAULT_USER, current.default_user().id());
+            self.users.insert_mut(DEFAULT_USER.to_vec(), Arc::new(default));
+        }
         self
+    }
+
+    fn user_mut(&mut self, name: &[u8]) -> &mut AclUser {
+        Arc::make_mut(self.users.get_mut(name).expect("the user exists"))
     }
 
     /// One line per user, in the format of `ACL LIST`, the ACL file and `redis.conf`.

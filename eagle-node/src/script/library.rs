@@ -9,10 +9,11 @@
 //!
 //! The `#!` line, the dump format and the errors match those of Redis 7.2.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use eagle_resp::words;
 use eagle_shard::rdb;
+use rpds::RedBlackTreeMapSync;
 
 use super::{
     LibraryError, ScriptEngine, ScriptFlags, SharedEngine, variables::has_mutable_variables,
@@ -61,7 +62,9 @@ impl PartialEq for FunctionLibrary {
 /// All libraries.
 #[derive(Clone, Debug, Default)]
 pub struct LibrarySet {
-    all: BTreeMap<String, Arc<FunctionLibrary>>,
+    all: RedBlackTreeMapSync<String, Arc<FunctionLibrary>>,
+    /// The library of each function and its index there, by its name in lower case.
+    functions: RedBlackTreeMapSync<Vec<u8>, (Arc<FunctionLibrary>, usize)>,
 }
 
 /// How [`LibrarySet::restore`] treats existing libraries.
@@ -141,12 +144,36 @@ impl LibrarySet {
     /// Looks up a function by name, ignoring case, together with its library.
     #[must_use]
     pub fn find(&self, function: &[u8]) -> Option<(&Arc<FunctionLibrary>, &LibraryFunction)> {
-        self.iter().find_map(|library| {
-            let is_named = |candidate: &&LibraryFunction| {
-                candidate.name.as_bytes().eq_ignore_ascii_case(function)
-            };
-            Some((library, library.functions.iter().find(is_named)?))
-        })
+        let (library, index) = self.functions.get(&function.to_ascii_lowercase())?;
+        Some((library, &library.functions[*index]))
+    }
+
+    /// Whether it has this version of a library.
+    #[must_use]
+    pub fn contains(&self, library: &Arc<FunctionLibrary>) -> bool {
+        self.all.get(&library.name).is_some_and(|own| Arc::ptr_eq(own, library))
+    }
+
+    /// Adds a library whose name is not taken.
+    fn insert(&mut self, library: &Arc<FunctionLibrary>) -> Result<(), LibraryError> {
+        let mut names = library.functions.iter().map(|function| &function.name);
+        if let Some(name) = names.find(|name| self.find(name.as_bytes()).is_some()) {
+            return Err(LibraryError::FunctionExists(name.clone()));
+        }
+        for (index, function) in library.functions.iter().enumerate().rev() {
+            let name = function.name.as_bytes().to_ascii_lowercase();
+            self.functions.insert_mut(name, (library.clone(), index));
+        }
+        self.all.insert_mut(library.name.clone(), library.clone());
+        Ok(())
+    }
+
+    /// Returns whether the library existed.
+    fn remove(&mut self, name: &str) -> bool {
+        for function in self.all.get(name).into_iter().flat_map(|library| &library.functions) {
+            self.functions.remove_mut(&function.name.as_bytes().to_ascii_lowercase());
+        }
+        self.all.remove_mut(name)
     }
 
     /// Returns a copy with the library that this source defines.
@@ -167,21 +194,11 @@ impl LibrarySet {
         if functions.is_empty() {
             return Err(LibraryError::NoFunctions);
         }
-        let mut all = self.all.clone();
-        all.remove(&name);
-        let others = Self { all };
-        if let Some(function) =
-            functions.iter().find(|function| others.find(function.name.as_bytes()).is_some())
-        {
-            return Err(LibraryError::FunctionExists(function.name.clone()));
-        }
-        let Self { mut all } = others;
+        let mut changed = self.clone();
+        changed.remove(&name);
         let shared_engine = has_mutable_variables(source).then(SharedEngine::default);
-        all.insert(
-            name.clone(),
-            Arc::new(FunctionLibrary { name, source: source.to_vec(), functions, shared_engine }),
-        );
-        Ok(Self { all })
+        let library = FunctionLibrary { name, source: source.to_vec(), functions, shared_engine };
+        changed.insert(&Arc::new(library)).map(|()| changed)
     }
 
     /// Returns a copy without the named library.
@@ -189,9 +206,9 @@ impl LibrarySet {
     /// # Errors
     /// The library does not exist.
     pub fn without_library(&self, name: &[u8]) -> Result<Self, LibraryError> {
-        let mut all = self.all.clone();
-        let removed = std::str::from_utf8(name).ok().and_then(|name| all.remove(name));
-        removed.map(|_| Self { all }).ok_or(LibraryError::NotFound)
+        let mut changed = self.clone();
+        let has_existed = std::str::from_utf8(name).is_ok_and(|name| changed.remove(name));
+        has_existed.then_some(changed).ok_or(LibraryError::NotFound)
     }
 
     /// The sources of all libraries, as a snapshot stores them. [`LibraryChange::Load`] restores
@@ -225,16 +242,11 @@ impl LibrarySet {
         let mut joined =
             if policy == RestorePolicy::Flush { Self::default() } else { self.clone() };
         for name in new.all.keys() {
-            if joined.all.remove(name).is_some() && policy == RestorePolicy::Append {
+            if joined.remove(name) && policy == RestorePolicy::Append {
                 return Err(LibraryError::RestoredLibraryExists(name.clone()));
             }
         }
-        for function in new.iter().flat_map(|library| &library.functions) {
-            if joined.find(function.name.as_bytes()).is_some() {
-                return Err(LibraryError::FunctionExists(function.name.clone()));
-            }
-        }
-        joined.all.extend(new.all);
+        new.iter().try_for_each(|library| joined.insert(library))?;
         Ok(joined)
     }
 }

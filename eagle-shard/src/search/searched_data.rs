@@ -96,6 +96,9 @@ impl Shard {
     /// The indexes that have a key, or with `or_cover` would have it if it were a document.
     #[must_use]
     pub fn indexes_of(&self, key: &[u8], or_cover: bool) -> SearchedData {
+        if !self.changes.dirty_keys.is_covered(key) {
+            return SearchedData::NONE;
+        }
         let indexes = self.search.indexes.iter().map(|local| &local.index);
         indexes
             .filter(|index| index.definition.covers_key(key))

@@ -188,7 +188,7 @@ impl Core {
     pub(crate) fn has_gated_replies(&self) -> bool {
         let watermarks = self.engine.gate.watermarks();
         let is_gated = |session: &Session| {
-            let outer = session.script.as_ref().map(|script| &script.client_replies);
+            let outer = session.script.as_ref().map(|script| &*script.client_replies);
             outer.unwrap_or(&session.replies).awaits_durability(watermarks)
         };
         !self.engine.gate.replicas.is_fully_acked()
@@ -206,7 +206,7 @@ impl Core {
             && replicas.batch_for_read(std::iter::empty(), true, DurabilityLevel::Written) > 0;
         let is_undurable = |session: &Session| {
             // While a script runs, its client's earlier replies are stored there.
-            let outer = session.script.as_ref().map(|script| &script.client_replies);
+            let outer = session.script.as_ref().map(|script| &*script.client_replies);
             // Its own reply only gets its gate when it ends.
             let own = session.script.as_ref().and_then(|script| script.durable_position);
             session.replies.awaits_durability(watermarks)

@@ -47,7 +47,7 @@ use crate::{
         order,
         rpc::merge::encode_error,
         transaction::{
-            key_analysis::{AllowedKeys, KeyScope},
+            key_analysis::{AllowedKeys, KeyScope, KeyUsage},
             local,
             multi::MultiState,
             oversized,
@@ -120,7 +120,7 @@ pub struct ScriptRun {
     pub(crate) stop_error: Option<&'static str>,
     pub(super) row: &'static CommandRow,
     /// The client's reply queue, and the slot reserved for the script's reply.
-    pub(crate) client_replies: ReplyQueue,
+    pub(crate) client_replies: Box<ReplyQueue>,
     reply_slot: u32,
     /// The client's protocol and database. The script's commands may use others.
     protocol: Protocol,
@@ -309,9 +309,9 @@ impl Core {
                 now,
             );
         }
-        let scope = self.script_key_scope(&script.job, args, script.key_count);
-        let command = ScriptCommand { row, args, script, scope };
-        self.start_script(session, command, now)
+        let usage = self.ongoing.scripts.key_usage(&script.job);
+        let scope = self.script_key_scope((&script.job, usage), args, script.key_count);
+        self.start_script(session, ScriptCommand { row, args, script, scope }, usage, now)
     }
 
     /// Starts a script as its own transaction.
@@ -319,13 +319,14 @@ impl Core {
         &mut self,
         session: &mut Session,
         command: ScriptCommand<'_>,
+        usage: Option<KeyUsage>,
         now: TurnTime,
     ) -> DispatchFlow {
         let ScriptCommand { row, args, scope, script: ResolvedScript { key_count, writes, .. } } =
             command;
         let is_simple = self.cores > 1
             && scope == KeyScope::Declared
-            && self.ongoing.scripts.is_shippable(&command.script.job);
+            && usage >= Some(KeyUsage::ShippableWithoutLinks);
         let plan = TransactionPlan::for_script(self, (args, key_count), (scope, writes), is_simple);
         if steering::observe_transaction(self, session, &plan, now) {
             return DispatchFlow::Wait;
@@ -373,14 +374,21 @@ impl Core {
     }
 
     /// The keys that a script may use, given that it declares `key_count` keys.
-    fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, key_count: usize) -> KeyScope {
+    fn script_key_scope(
+        &self,
+        (job, usage): (&ScriptJob, Option<KeyUsage>),
+        args: Args<'_>,
+        key_count: usize,
+    ) -> KeyScope {
         let has_links = self.engine.shard.may_have_links(args.from(3).iter().take(key_count));
+        let follows_links = match usage {
+            Some(KeyUsage::Shippable) => false,
+            _ => has_links || usage == Some(KeyUsage::CreatesLinks),
+        };
         // The locks on all keys also order the changes of a library's variables.
-        if job.shared_engine().is_some() || self.ongoing.scripts.follows_links(job, has_links) {
+        if job.shared_engine().is_some() || follows_links {
             KeyScope::All
-        } else if !self.config.script_undeclared_keys
-            || self.ongoing.scripts.uses_only_declared_keys(job)
-        {
+        } else if !self.config.script_undeclared_keys || usage >= Some(KeyUsage::Declared) {
             KeyScope::Declared
         } else if self.config.script_keys_share_tag && self.cores > 1 {
             KeyScope::by_tag(args.from(3).iter().take(key_count), &self.colocation)
@@ -444,7 +452,8 @@ impl Core {
         let spare = &mut self.ongoing.scripts.spare_buffers;
         let mut command = std::mem::take(&mut spare.command);
         command.extend(args);
-        let call_replies = std::mem::take(&mut spare.call_replies);
+        let mut client_replies = spare.call_replies.take().unwrap_or_default();
+        std::mem::swap(&mut session.replies, &mut client_replies);
         session.script = Some(Box::new(ScriptRun {
             engine,
             engine_bytes_before,
@@ -467,7 +476,7 @@ impl Core {
             has_visible_effects: is_proxy(session.conn),
             stop_error: None,
             row,
-            client_replies: std::mem::replace(&mut session.replies, call_replies),
+            client_replies,
             reply_slot,
             protocol: session.protocol,
             db: session.db,
@@ -619,7 +628,7 @@ impl Core {
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
         self.ongoing.scripts.release_engine_of(&script.job, script.engine);
         (session.replies, session.protocol, session.db) =
-            (script.client_replies, script.protocol, script.db);
+            (*script.client_replies, script.protocol, script.db);
         session.replies.restore_mute_of(script.reply_slot);
         session.replies.fill_slot(script.reply_slot, &[], None);
         session.replies.origin = ReplyOrigin::Started(script.row);
@@ -630,7 +639,8 @@ impl Core {
         let Some(mut script) = session.script.take() else { return };
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
         self.ongoing.scripts.release_engine_of(&script.job, script.engine);
-        let call_replies = std::mem::replace(&mut session.replies, script.client_replies);
+        let mut call_replies = script.client_replies;
+        std::mem::swap(&mut session.replies, &mut call_replies);
         (session.protocol, session.db) = (script.protocol, script.db);
         session.replies.fill_slot(script.reply_slot, &reply, script.durable_position);
         if self.metrics.hot_keys.is_on() {
@@ -647,7 +657,7 @@ impl Core {
             script.command.clear();
             reply.clear();
             self.ongoing.scripts.spare_buffers =
-                ScriptBuffers { command: script.command, call_replies, reply };
+                ScriptBuffers { command: script.command, call_replies: Some(call_replies), reply };
         }
         self.sessions.mark_for_flush(session.conn);
         if let (Some(due_us), Some(_)) = (&mut self.ongoing.memory_retry_us, script.values_memory) {

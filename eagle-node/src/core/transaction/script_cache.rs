@@ -256,12 +256,15 @@ impl ScriptCache {
 
     /// Installs the current libraries.
     pub(crate) fn set_libraries(&mut self, libraries: Arc<LibrarySet>) {
-        self.library_key_usage = libraries
-            .iter()
-            .map(|library| (library.name.clone(), key_analysis::analyze_library(&library.source)))
-            .collect();
+        for old in self.libraries.iter().filter(|old| !libraries.contains(old)) {
+            self.library_key_usage.remove(&old.name);
+        }
+        for new in libraries.iter().filter(|new| !self.libraries.contains(new)) {
+            let usage = key_analysis::analyze_library(&new.source);
+            self.library_key_usage.insert(new.name.clone(), usage);
+        }
         self.engine_libraries.retain(|own| {
-            libraries.iter().any(|current| Arc::ptr_eq(current, own))
+            libraries.contains(own)
                 || own.shared_engine.as_ref().is_some_and(|engine| !engine.try_drop())
         });
         self.libraries = libraries;
@@ -321,25 +324,8 @@ impl ScriptCache {
         }
     }
 
-    /// Whether a script or function only uses the keys that it declares.
-    pub(crate) fn uses_only_declared_keys(&self, job: &ScriptJob) -> bool {
-        self.key_usage(job) >= Some(KeyUsage::Declared)
-    }
-
-    /// Whether it can run on another core than its client's, if it only needs its declared keys.
-    pub(crate) fn is_shippable(&self, job: &ScriptJob) -> bool {
-        self.key_usage(job) >= Some(KeyUsage::ShippableWithoutLinks)
-    }
-
-    /// Whether it may follow links, given whether its declared keys have some.
-    pub(crate) fn follows_links(&self, job: &ScriptJob, has_links: bool) -> bool {
-        match self.key_usage(job) {
-            Some(KeyUsage::Shippable) => false,
-            usage => has_links || usage == Some(KeyUsage::CreatesLinks),
-        }
-    }
-
-    fn key_usage(&self, job: &ScriptJob) -> Option<KeyUsage> {
+    /// Which keys a script or function uses. `None` if it may use any.
+    pub(super) fn key_usage(&self, job: &ScriptJob) -> Option<KeyUsage> {
         match job {
             ScriptJob::Script { name, .. } => self.cached.get(name).map(|cached| cached.key_usage),
             ScriptJob::Function { library, .. } => {
@@ -394,6 +380,6 @@ pub enum ScriptSource {
 #[derive(Debug, Default)]
 pub(crate) struct ScriptBuffers {
     pub(super) command: OwnedArgs,
-    pub(super) call_replies: ReplyQueue,
+    pub(super) call_replies: Option<Box<ReplyQueue>>,
     pub(super) reply: Vec<u8>,
 }

@@ -128,7 +128,7 @@ impl LocalIndexes {
         key: &[u8],
         positions: Range<usize>,
     ) -> bool {
-        let definitions = self.indexes[positions].iter().map(|local| &*local.index.definition);
+        let definitions = (*self.indexes)[positions].iter().map(|local| &*local.index.definition);
         let covering = definitions.filter(|definition| definition.covers_key(key));
         let fetch = |definition| shard.fetch_indexed_fields(key, definition, usize::MAX);
         let is_cold = !shard.is_in_memory(|| covering.clone().for_each(fetch));
@@ -262,7 +262,7 @@ impl Shard {
     /// Indexes the documents that have become readable. Call it when the damage has changed.
     pub(crate) fn retry_unread_documents(&mut self) {
         let mut search = std::mem::take(&mut self.search);
-        for local in &mut search.indexes {
+        for local in search.indexes.iter_mut() {
             if local.unread.records.iter().any(|offset| !self.log.is_damaged(*offset)) {
                 local.build();
             }

@@ -16,15 +16,17 @@
 //! *temporary* index is one created with `TEMPORARY`.
 
 mod expired;
+mod list;
 
 use std::{ops::Range, sync::Arc};
 
 use eagle_pmem::PoolOffset;
 
-use self::expired::ExpiredDocuments;
+use self::{expired::ExpiredDocuments, list::IndexList};
 use super::{DocumentIndex, document_source::DocumentSource, inverted_index::ActiveSearches};
 use crate::{
     call::{DbId, UnixMs},
+    compact_sort::CompactSort,
     dash::DashCursor,
     keyspace::change::{EventClass, KeyEvent},
     search::{
@@ -63,7 +65,7 @@ const WORK_PER_RECORD: usize = 256;
 /// The keys that must be reindexed.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyKeys {
-    /// Keys with these prefixes are indexed.
+    /// Keys with these prefixes are indexed. They are sorted, and none begins with another.
     prefixes: Vec<Box<[u8]>>,
     keys: Vec<Box<[u8]>>,
     /// The database was flushed.
@@ -86,9 +88,15 @@ impl DirtyKeys {
             }
             KeyEvent::SWAPPED => self.is_swapped = true,
             _ if self.keys.last().is_some_and(|last| **last == *key) => {}
-            _ if self.prefixes.iter().any(|it| key.starts_with(it)) => self.keys.push(key.into()),
+            _ if self.is_covered(key) => self.keys.push(key.into()),
             _ => {}
         }
+    }
+
+    /// Whether any index covers a key.
+    pub(crate) fn is_covered(&self, key: &[u8]) -> bool {
+        let before = &self.prefixes[..self.prefixes.partition_point(|prefix| **prefix <= *key)];
+        before.last().is_some_and(|prefix| key.starts_with(prefix))
     }
 
     #[inline]
@@ -135,6 +143,10 @@ impl LocalIndex {
         }
     }
 
+    fn bytes(&self) -> usize {
+        self.index.bytes() + self.expired.bytes
+    }
+
     /// Records that the index's copy in the file is of no use.
     pub(crate) fn mark_unsaved(&mut self) {
         self.unsaved_docs = u64::from(u32::MAX);
@@ -165,7 +177,7 @@ impl LocalIndex {
 #[derive(Debug, Default)]
 pub(crate) struct LocalIndexes {
     pub(crate) catalog: Arc<IndexCatalog>,
-    pub(crate) indexes: Vec<LocalIndex>,
+    pub(crate) indexes: IndexList,
     /// Dropped indexes whose memory is not freed yet.
     pub(crate) dropped: Vec<DocumentIndex>,
     /// A file with saved indexes, until the definitions are known and its loading can start.
@@ -196,7 +208,7 @@ pub(crate) struct LocalIndexes {
 impl LocalIndexes {
     /// The approximate memory of the indexes. Tasks and cursors count in [`SearchMemory`] instead.
     pub(crate) fn bytes(&self) -> usize {
-        self.indexes.iter().map(|local| local.index.bytes() + local.expired.bytes).sum()
+        self.indexes.bytes()
     }
 
     /// The running searches.
@@ -219,7 +231,7 @@ impl LocalIndexes {
         // Tasks hold doc IDs of the old indexes.
         self.tasks.clear();
         self.save = None;
-        for local in &mut self.indexes {
+        for local in self.indexes.iter_mut() {
             let new = LocalIndex::new(Arc::clone(&local.index.definition), now);
             self.dropped.push(std::mem::replace(local, new).index);
             local.has_scanned = !rebuild;
@@ -231,7 +243,7 @@ impl LocalIndexes {
 
     /// The index with this definition ID.
     pub(crate) fn find(&mut self, index_id: u64) -> Option<&mut LocalIndex> {
-        self.indexes.iter_mut().find(|local| local.index.definition.id == index_id)
+        self.position(index_id).map(|at| &mut self.indexes[at])
     }
 
     /// The position of that index.
@@ -240,7 +252,7 @@ impl LocalIndexes {
     }
 
     fn apply_catalog(&mut self, catalog: &Arc<IndexCatalog>, scans_all: bool, now: UnixMs) {
-        let mut old = std::mem::take(&mut self.indexes);
+        let (mut old, mut new) = (std::mem::take(&mut self.indexes).into_vec(), Vec::new());
         self.save = None;
         for definition in catalog.definitions() {
             let is_match = |local: &LocalIndex| local.index.definition.id == definition.id;
@@ -262,17 +274,18 @@ impl LocalIndexes {
                         local.build();
                     }
                     local.index.update_definition(Arc::clone(definition));
-                    self.indexes.push(local);
+                    new.push(local);
                 }
                 None => {
                     let mut local = LocalIndex::new(Arc::clone(definition), now);
                     if !definition.has_option("SKIPINITIALSCAN") || scans_all {
                         local.build();
                     }
-                    self.indexes.push(local);
+                    new.push(local);
                 }
             }
         }
+        self.indexes = IndexList::new(new);
         self.cursors.retain(|cursor| {
             old.iter().all(|dropped| dropped.index.definition.id != cursor.index_id)
         });
@@ -284,7 +297,7 @@ impl LocalIndexes {
     pub(crate) fn reindex_key(&mut self, shard: &Shard, key: &[u8], positions: Range<usize>) {
         if self.must_fetch(shard) {
             let is_covered = |local: &LocalIndex| local.index.definition.covers_key(key);
-            if !self.indexes[positions.clone()].iter().any(is_covered)
+            if !(*self.indexes)[positions.clone()].iter().any(is_covered)
                 || self.queue_if_cold(shard, key, positions.clone())
             {
                 return;
@@ -303,11 +316,11 @@ impl LocalIndexes {
         let expires_at = source.as_ref().and_then(|_| shard.document_expiry(key));
         let active_searches = self.active_searches();
         for at in positions {
-            let LocalIndex { index, last_used, restore, unsaved_docs, expired, .. } =
-                &mut self.indexes[at];
-            if !index.definition.covers_key(key) {
+            if !self.indexes[at].index.definition.covers_key(key) {
                 continue;
             }
+            let LocalIndex { index, last_used, restore, unsaved_docs, expired, .. } =
+                &mut self.indexes[at];
             *last_used = shard.idle_clock.max(*last_used);
             if let Some(restore) = restore.as_mut().filter(|restore| !restore.is_loaded) {
                 restore.add_key(key);
@@ -392,6 +405,8 @@ impl Shard {
             }
             dirty.prefixes.extend(definition.prefixes.iter().map(|prefix| prefix[..].into()));
         }
+        dirty.prefixes.compact_sort();
+        dirty.prefixes.dedup_by(|next, shorter| next.starts_with(shorter));
         self.changes.set_indexed(!catalog.is_empty());
         self.attach_saved_indexes();
     }
@@ -619,8 +634,14 @@ impl Shard {
 
     /// Takes the debts of all graphs, in records.
     pub(crate) fn take_link_debt(&mut self) -> u64 {
-        let graphs = self.search.indexes.iter_mut().flat_map(|it| it.index.vector_indexes_mut());
-        (graphs.map(VectorIndex::take_debt).sum::<usize>() / WORK_PER_RECORD) as u64
+        let (indexes, mut debt) = (&mut self.search.indexes, 0);
+        for at in 0..indexes.len() {
+            if indexes[at].index.definition.has_graph() {
+                let graphs = indexes[at].index.vector_indexes_mut();
+                debt += graphs.map(VectorIndex::take_debt).sum::<usize>();
+            }
+        }
+        (debt / WORK_PER_RECORD) as u64
     }
 
     /// Restarts the idle time of temporary indexes at the next [`Shard::find_idle_index`]. A

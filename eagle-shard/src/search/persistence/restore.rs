@@ -167,7 +167,7 @@ impl LocalIndexes {
                 Err(RecvTimeoutError::Timeout) => return,
                 Err(RecvTimeoutError::Disconnected) => {
                     self.loader = None;
-                    for local in &mut self.indexes {
+                    for local in self.indexes.iter_mut() {
                         local.restore.take_if(|restore| !restore.is_loaded);
                     }
                 }

@@ -109,12 +109,13 @@ impl Shard {
     pub fn unsaved_indexes(&self) -> Option<UnsavedIndexes> {
         let (indexed_keys, has_graph_work) = (self.search.indexed_keys, self.has_graph_work());
         let mut all = UnsavedIndexes { indexed_keys, has_graph_work, ..Default::default() };
-        for LocalIndex { index, build, unsaved_docs, .. } in &self.search.indexes {
+        for LocalIndex { index, build, unsaved_docs, .. } in self.search.indexes.iter() {
             all.documents += index.len();
-            all.bytes += index.bytes() as u64;
+            let bytes = index.bytes() as u64;
+            all.bytes += bytes;
             let changed =
                 index.len().min(*unsaved_docs).saturating_sub(index.pending_vector_count());
-            all.changed_bytes += index.bytes() as u64 / index.len().max(1) * changed;
+            all.changed_bytes += bytes / index.len().max(1) * changed;
             all.is_building |= build.is_some();
             if *unsaved_docs >= index.len() / 100 {
                 let cost = if index.definition.has_graph() { VECTOR_US } else { DOCUMENT_US };
