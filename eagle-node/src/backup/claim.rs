@@ -75,6 +75,9 @@ pub(super) struct BackupClaim {
     /// The number of its writer's first claim since that is a primary, or 0 if it is unknown.
     #[serde(default)]
     pub(super) first_number: u64,
+    /// It is a transfer by a demoted primary, which may have been a copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_revocable: bool,
     /// When it was created, by the store's clock.
     #[serde(skip)]
     pub(super) stored_ms: u64,
@@ -83,11 +86,6 @@ pub(super) struct BackupClaim {
 impl BackupClaim {
     pub(super) fn name(&self) -> String {
         claim_name(self.group, self.number)
-    }
-
-    /// The data set that its writer gets if another server takes the backup from it.
-    pub(super) fn superseded_data_set(&self) -> DataSetId {
-        DataSetId::from_nonce(self.nonce)
     }
 
     /// Returns false if another writer has taken the number.
@@ -183,6 +181,7 @@ pub(crate) fn transfer(
     store: &BackupStore,
     group: Option<GroupId>,
     data_set: DataSetId,
+    is_revocable: bool,
 ) -> Result<(), BackupError> {
     loop {
         let (history, kind) = (ClaimHistory::read(store, group)?, ClaimKind::Transfer);
@@ -194,6 +193,7 @@ pub(crate) fn transfer(
             kind,
             data_set,
             order_ms,
+            is_revocable,
             ..BackupClaim::default()
         };
         if claim.create(store)? {

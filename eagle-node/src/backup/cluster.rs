@@ -30,6 +30,10 @@ use crate::{
     topology::{GroupId, SlotSet, Topology},
 };
 
+/// A backup that ends this long before another may be from before a restore of the cluster, which
+/// begins the topology versions anew.
+const STALE_MS: u64 = 600_000;
+
 /// The owners of all slots, as one group knows them.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SlotAssignment {
@@ -184,15 +188,12 @@ impl GroupView {
         importers
     }
 
-    fn to_restore(
-        &self,
-        owned: SlotSet,
-        reopened: &SlotSet,
-        assigned_count: usize,
-    ) -> GroupRestore {
-        let (group, imports) = (self.group, self.imports_of(self.group).without(&owned));
+    /// It keeps no keys of the `foreign` slots, which their owners export to other groups.
+    fn to_restore(&self, owned: SlotSet, foreign: &SlotSet, assigned_count: usize) -> GroupRestore {
+        let (group, imports) = (self.group, self.imports_of(self.group).without(foreign));
+        let imports = imports.without(&owned);
         let exports = self.exports(&owned).into_keys().filter_map(SlotId::new);
-        let importing: SlotSet = imports.iter().chain(reopened.iter()).chain(exports).collect();
+        let importing: SlotSet = imports.iter().chain(exports).collect();
         let slots = Some(RestoredSlots { group, owned, importing, assigned_count });
         GroupRestore::new(self.target, slots)
     }
@@ -235,8 +236,12 @@ pub(crate) fn plan_cluster(
     }
     let ends = views.iter().filter(|view| members.contains(&&view.group)).map(|view| view.unix_ms);
     match (assign_slots(&views), target, ends.min()) {
-        (Err(_), RestoreTarget::Latest, Some(common_ms)) => {
-            plan_cluster(reader, catalog, RestoreTarget::Time(common_ms))
+        (Err(error), RestoreTarget::Latest, Some(common_ms)) => {
+            // By the clock of a source, a migration may have ended before its importer's backup.
+            let times = [0, 1, 2, 4, 8, 16, 32].map(|s| common_ms.saturating_sub(1000 * s));
+            let mut plans =
+                times.into_iter().map(|at| plan_cluster(reader, catalog, RestoreTarget::Time(at)));
+            plans.find(|it| !matches!(it, Err(BackupError::NotCovered(_)))).unwrap_or(Err(error))
         }
         (plan, ..) => {
             let mut plan = plan?;
@@ -353,23 +358,23 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         _ => SlotSet::default(),
     };
     let mut taken = views.iter().fold(SlotSet::default(), |all, view| all.with(&agreed(view)));
+    let migrated =
+        views.iter().fold(SlotSet::default(), |all, it| all.with(&migrated_since(it, views)));
     let mut shares = Vec::new();
     for view in views {
-        let mut owned = view.slots_of(view.group).without(&taken).with(&agreed(view));
+        let own = view.slots_of(view.group).without(&migrated_since(view, views));
+        let mut owned = own.without(&taken).with(&agreed(view));
         // It has left the cluster, or had not met the others yet.
         if !newest.assignment.owners.contains_key(&view.group) {
-            owned = owned.without(&newest.assigned_slots());
+            owned = owned.without(&newest.assigned_slots().without(&migrated));
         }
         taken = taken.iter().chain(owned.iter()).collect();
         shares.push(owned);
     }
     let count = taken.len() + newest.assigned_slots().without(&taken).len();
     // The owner may be restored to an open slot that the newest view shows as closed.
-    let mut importers: BTreeMap<u16, (GroupId, u64)> = BTreeMap::new();
-    for (view, owned) in views.iter().zip(&shares) {
-        let version = view.assignment.topology_version;
-        importers.extend(view.exports(owned).into_iter().map(|(slot, to)| (slot, (to, version))));
-    }
+    let importers: BTreeMap<u16, GroupId> =
+        views.iter().zip(&shares).flat_map(|(view, owned)| view.exports(owned)).collect();
     let mut plan = Vec::new();
     for (view, owned) in views.iter().zip(shares) {
         // Their migration is committed, so the target has their keys before it learns of that.
@@ -379,24 +384,30 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         }
         let owned: SlotSet = owned.iter().chain(gained.iter()).collect();
         if !owned.is_empty()
-            || importers.values().any(|(group, _)| *group == view.group)
+            || importers.values().any(|group| *group == view.group)
             || !newest.imports_of(view.group).is_empty()
         {
             let first_slot = owned.ranges().next().map_or(u16::MAX, |range| *range.start());
-            // It may have recorded the end of a migration that the owner's view has as open.
-            let is_import = |slot: &SlotId| {
-                importers.get(&slot.get()).is_some_and(|(group, version)| {
-                    *group == view.group && *version < view.assignment.topology_version
-                })
-            };
-            let reopened: SlotSet = view.slots_of(view.group).iter().filter(is_import).collect();
-            plan.push(((first_slot, view.group), view.to_restore(owned, &reopened, count)));
+            let foreign = importers.iter().filter(|(_, group)| **group != view.group);
+            let foreign = foreign.filter_map(|(slot, _)| SlotId::new(*slot)).collect();
+            plan.push(((first_slot, view.group), view.to_restore(owned, &foreign, count)));
         }
     }
     plan.compact_sort_by_key(|(order, _)| *order);
     let mut plan: Vec<GroupRestore> = plan.into_iter().map(|(_, group)| group).collect();
     mark_open_slots(&mut plan);
     Ok(plan)
+}
+
+/// The slots that a view has as open, and that another group owns in a later topology. That group
+/// has all their keys, whatever the clocks say.
+fn migrated_since(view: &GroupView, views: &[GroupView]) -> SlotSet {
+    let SlotAssignment { migrating, topology_version, .. } = &view.assignment;
+    let later = views.iter().filter(|it| {
+        it.assignment.topology_version > *topology_version && it.unix_ms + STALE_MS > view.unix_ms
+    });
+    let unclaimed = later.fold(migrating.clone(), |open, it| open.without(&it.slots_of(it.group)));
+    migrating.without(&unclaimed)
 }
 
 /// An owner may be restored to before a slot was opened, and its importer to after that. The owner

@@ -40,24 +40,30 @@ impl ClaimCandidate<'_> {
     /// The kind of claim that it may make.
     pub(super) fn judge(&self, history: &ClaimHistory) -> Result<ClaimKind, ForeignReason> {
         let kind = if self.has_replicated { ClaimKind::Promotion } else { ClaimKind::Start };
+        let follows =
+            |claim: &BackupClaim, (number, nonce)| claim.number >= number && claim.nonce != nonce;
+        let later = |held| history.claims.iter().filter(move |claim| follows(claim, held));
+        // Of two that have been primaries all along, the earlier one is the original.
+        let is_of_copy = |claim: &BackupClaim| match claim.kind {
+            ClaimKind::Start | ClaimKind::Promotion | ClaimKind::Late => true,
+            ClaimKind::Reclaim => claim.first_number > self.first_number,
+            ClaimKind::Transfer => claim.is_revocable,
+        };
+        let is_given_away =
+            |held| later(held).any(|it| it.is_revocable) && later(held).all(is_of_copy);
+        if self.held_claim.is_some_and(is_given_away) {
+            return Ok(ClaimKind::Reclaim);
+        }
         self.check_identity(history)?;
         let Some(head) = history.head() else { return Ok(kind) };
         if matches!(head.kind, ClaimKind::Transfer | ClaimKind::Late) {
             return Ok(kind);
         }
-        let follows =
-            |claim: &BackupClaim, (number, nonce)| claim.number >= number && claim.nonce != nonce;
         if let Some(held) = self.held_claim {
-            // Of two that have been primaries all along, the earlier one is the original.
-            let is_of_copy = |claim: &BackupClaim| match claim.kind {
-                ClaimKind::Start | ClaimKind::Promotion | ClaimKind::Late => true,
-                ClaimKind::Reclaim => claim.first_number > self.first_number,
-                ClaimKind::Transfer => false,
-            };
             // The response to its last claim may have got lost.
             return if !follows(head, held) || self.last_claim == Some((head.number, head.nonce)) {
                 Ok(head.kind)
-            } else if history.claims.iter().filter(|claim| follows(claim, held)).all(is_of_copy) {
+            } else if later(held).all(is_of_copy) {
                 Ok(ClaimKind::Reclaim)
             } else {
                 Err(ForeignReason::Superseded)
@@ -94,6 +100,23 @@ mod tests {
         ForeignReason::{OtherDataSet, OtherDeployment, Superseded},
         *,
     };
+
+    #[test]
+    fn a_running_primary_revokes_only_the_transfer_by_a_copy() {
+        // The other data set has begun its timeline.
+        let (own, other) = (DataSetId::random(), DataSetId::random());
+        let held_claim = Some((1, 1));
+        let running = ClaimCandidate { data_set: own, held_claim, ..ClaimCandidate::default() };
+        for (is_revocable, expected) in [(true, Ok(Reclaim)), (false, Err(OtherDataSet))] {
+            let claims = [(1, Start, own), (2, Transfer, other), (3, Start, other)];
+            let claims = claims.map(|(number, kind, data_set)| {
+                let (nonce, is_revocable) = (number, is_revocable && kind == Transfer);
+                BackupClaim { number, nonce, kind, data_set, is_revocable, ..Default::default() }
+            });
+            let history = ClaimHistory { claims: claims.into(), ..ClaimHistory::default() };
+            assert_eq!(running.judge(&history), expected);
+        }
+    }
 
     #[test]
     fn each_kind_of_server_gets_its_verdict() {

@@ -155,7 +155,7 @@ fn execute(action: &BackupAction, terminal: &ToolOutput) -> Result<(), BackupErr
     match action {
         List { json, .. } => Ok(list(&catalog, *json, terminal)?),
         Transfer { data_set, .. } => {
-            claim::transfer(&store, source.group, *data_set)?;
+            claim::transfer(&store, source.group, *data_set, false)?;
             Ok(terminal.print(&format!("The data set {data_set} may continue the backup now"))?)
         }
         _ if catalog.timelines.is_empty() => {

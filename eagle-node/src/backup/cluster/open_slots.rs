@@ -22,7 +22,8 @@ use crate::{
         store::SegmentSpan,
     },
     client::request_parser::iter_args,
-    topology::SlotSet,
+    cluster::restored::RestoredSlots,
+    topology::{GroupId, SlotSet},
 };
 
 /// Backups of 0.4.0 have no receipts. The importer's clock is taken to be this much ahead at most.
@@ -73,19 +74,22 @@ pub(super) fn keep_migrated_keys(
     for at in 0..plan.len() {
         let Some(share) = &plan[at].slots else { continue };
         let view = views.iter().find(|view| view.group == share.group).expect("it is planned");
-        let mut ends_ms = BTreeMap::new();
-        for (slot, group) in view.exports(&share.owned) {
-            let Some(slot) = SlotId::new(slot) else { continue };
-            // A restore has no keys of other slots.
-            let importer = plan.iter().find(|part| {
-                part.slots
-                    .as_ref()
-                    .is_some_and(|it| it.group == group && it.importing.contains(slot))
-            });
-            ends_ms.insert(slot, importer.map_or(Ok(0), |part| part.until_ms(catalog))?);
+        let (exports, mut ends_ms) = (view.exports(&share.owned), BTreeMap::new());
+        for slot in share.importing.iter() {
+            // An importer may have moved keys back to the owner.
+            let is_receiver = |other: &RestoredSlots| match exports.get(&slot.get()) {
+                Some(group) => other.group == *group && other.importing.contains(slot),
+                None => other.owned.contains(slot),
+            };
+            let receiver = plan.iter().find(|part| part.slots.as_ref().is_some_and(is_receiver));
+            if exports.contains_key(&slot.get()) || !share.owned.contains(slot) {
+                ends_ms.insert(slot, receiver.map_or(Ok(0), |part| part.until_ms(catalog))?);
+            }
         }
         if !ends_ms.is_empty() {
-            plan[at].kept = MoveScanner::read(reader, catalog, view, &ends_ms)?;
+            let mut kept = MoveScanner::read(reader, catalog, view, &ends_ms, &share.owned)?;
+            kept.unchecked = kept.unchecked.without(&share.importing.without(&share.owned));
+            plan[at].kept = kept;
         }
     }
     Ok(())
@@ -93,28 +97,31 @@ pub(super) fn keep_migrated_keys(
 
 /// Reads the stream of a source, up to the target of its restore.
 struct MoveScanner<'a> {
-    /// For each slot that it exports, the first time that the importer's restore lacks.
+    /// For each open slot, the first time that the other group's restore lacks. It is 0 if that
+    /// has no keys of the slot.
     ends_ms: &'a BTreeMap<SlotId, u64>,
     /// The importer's time for each key that it is about to delete.
     receipts: AHashMap<QualifiedKey, u64>,
-    /// The slots that are open, while the stream has no receipts.
+    /// Its own slots that are open, while the stream has no receipts.
     open_without_receipts: SlotSet,
+    group: GroupId,
     kept: KeptKeys,
 }
 
 impl<'a> MoveScanner<'a> {
-    /// Begins at the last snapshot at which the slots were closed, or else at the oldest.
+    /// If it must, it goes back to the last snapshot at which the slots were closed, or the oldest.
     fn read(
         reader: BackupReader<'_>,
         catalog: &BackupCatalog,
         view: &GroupView,
         ends_ms: &'a BTreeMap<SlotId, u64>,
+        owned: &SlotSet,
     ) -> Result<KeptKeys, BackupError> {
         let slots = ends_ms.keys().copied().collect();
         let mut chains = catalog.chains_for(Some(view.group), view.target)?.into_iter();
-        let scan = |chain| Self::read_chain(reader, chain, view.target, ends_ms);
+        let scan = |chain| Self::read_chain(reader, chain, view, ends_ms);
         let mut kept = scan(chains.next().expect("there is one"))?;
-        if !kept.unchecked.is_empty() {
+        if kept.unchecked.iter().any(|slot| owned.contains(slot)) {
             let mut chosen = None;
             for chain in chains {
                 let is_closed = open_at_start(reader, &chain, &slots).is_ok_and(|it| it.is_empty());
@@ -135,12 +142,13 @@ impl<'a> MoveScanner<'a> {
     fn read_chain(
         reader: BackupReader<'_>,
         mut chain: RestoreChain,
-        target: RestoreTarget,
+        &GroupView { group, target, .. }: &GroupView,
         ends_ms: &'a BTreeMap<SlotId, u64>,
     ) -> Result<KeptKeys, BackupError> {
         let unchecked = open_at_start(reader, &chain, &ends_ms.keys().copied().collect())?;
         let mut scanner = Self {
             ends_ms,
+            group,
             receipts: AHashMap::new(),
             open_without_receipts: SlotSet::default(),
             kept: KeptKeys { deletions: AHashMap::new(), unchecked },
@@ -164,12 +172,15 @@ impl<'a> MoveScanner<'a> {
     }
 
     fn add_assignment(&mut self, assignment: SlotAssignment) {
-        let SlotAssignment { migrating, has_receipts, .. } = assignment;
+        let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
         // The keys of an earlier migration of a slot may have been deleted elsewhere.
-        if self.ends_ms.keys().any(|slot| !migrating.contains(*slot)) {
-            self.kept.deletions.retain(|(_, key), _| migrating.contains(SlotId::of(key)));
+        let is_over = |slot| !migrating.contains(slot) && self.ends_ms[&slot] == 0;
+        if self.ends_ms.keys().copied().any(is_over) {
+            self.kept.deletions.retain(|(_, key), _| !is_over(SlotId::of(key)));
         }
-        self.open_without_receipts = if has_receipts { SlotSet::default() } else { migrating };
+        let owned = owners.get(&self.group).filter(|_| !has_receipts);
+        self.open_without_receipts =
+            owned.map(|owned| migrating.without(&migrating.without(owned))).unwrap_or_default();
     }
 
     fn add_write(&mut self, write: &RecordedWrite<'_>) {

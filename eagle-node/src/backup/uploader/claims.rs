@@ -91,9 +91,9 @@ impl SpoolUploader {
     fn yield_to_successor(&self, store: &BackupStore) -> Result<(), BackupError> {
         let (record, history) = (self.shared.data_set.record(), ClaimHistory::read(store, None)?);
         if history.head().is_some_and(|head| record.former_claim == Some(head.nonce))
-            && history.claims.iter().any(|claim| claim.superseded_data_set() == record.id)
+            && history.claims.iter().any(|claim| DataSetId::from_nonce(claim.nonce) == record.id)
         {
-            transfer(store, None, record.id)?;
+            transfer(store, None, record.id, true)?;
             tracing::info!("The backup continues on this server's new primary");
         }
         Ok(())
@@ -252,7 +252,8 @@ impl SpoolUploader {
         }
         if verdict == Err(ForeignReason::Superseded) {
             tracing::warn!("Another server has continued this one's backup, so their data differ");
-            let id = self.held_claim().map(|held| held.claim.superseded_data_set());
+            // By this ID, the server that has superseded it recognizes its successor.
+            let id = candidate.last_claim.map(|(_, nonce)| DataSetId::from_nonce(nonce));
             let new = DataSetRecord {
                 id: id.unwrap_or_else(DataSetId::random),
                 ..DataSetRecord::default()

@@ -38,7 +38,7 @@ impl SpoolUploader {
             result => result.is_ok(),
         };
         if is_empty {
-            transfer(store, group, record.id)?;
+            transfer(store, group, record.id, false)?;
             tracing::info!("The backup has no keys, so it continues with this server's new data");
         }
         self.shared.data_set.update(|record| record.former_claim = None)?;

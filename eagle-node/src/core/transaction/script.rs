@@ -450,10 +450,7 @@ impl Core {
         session.replies.origin = ReplyOrigin::Counted;
         let reply_slot = session.replies.reserve_slot();
         let spare = &mut self.ongoing.scripts.spare_buffers;
-        let mut command = std::mem::take(&mut spare.command);
-        command.extend(args);
-        let mut client_replies = spare.call_replies.take().unwrap_or_default();
-        std::mem::swap(&mut session.replies, &mut client_replies);
+        let (command, client_replies) = spare.take_for(args, &mut session.replies);
         session.script = Some(Box::new(ScriptRun {
             engine,
             engine_bytes_before,

@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use ahash::AHashMap;
-use eagle_resp::OwnedArgs;
+use eagle_resp::{Args, OwnedArgs};
 
 use crate::{
     core::{
@@ -382,4 +382,19 @@ pub(crate) struct ScriptBuffers {
     pub(super) command: OwnedArgs,
     pub(super) call_replies: Option<Box<ReplyQueue>>,
     pub(super) reply: Vec<u8>,
+}
+
+impl ScriptBuffers {
+    /// Returns a copy of a command, and its client's replies. An empty queue takes their place.
+    pub(super) fn take_for(
+        &mut self,
+        args: Args<'_>,
+        replies: &mut ReplyQueue,
+    ) -> (OwnedArgs, Box<ReplyQueue>) {
+        let mut command = std::mem::take(&mut self.command);
+        command.extend(args);
+        let mut queue = self.call_replies.take().unwrap_or_default();
+        std::mem::swap(replies, &mut queue);
+        (command, queue)
+    }
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::fixture::TestStore;
 
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 300;
 const START_MS: u64 = 1_700_000_000_000;
 const FIRST_MIGRATION_MS: u64 = START_MS + 20_000;
 /// The slots that migrate, with their keys.
@@ -75,16 +75,16 @@ impl ClusterHistory {
         if !is_atomic {
             self.publish(Some((slot, importer)));
         }
+        if !is_atomic && self.has_receipts && self.rng.u8(..3) == 0 {
+            // An operator moves a key back, and then continues.
+            self.move_key(keys[0], source, importer);
+            self.move_key(keys[0], importer, source);
+        }
         for key in keys {
-            self.write(importer, &format!("RESTORE {key} 0 value"));
-            if !is_atomic {
-                let importer_ms = (self.now_ms + self.skews_ms[importer]).to_string();
-                let fields = encode(&[importer_ms.as_bytes(), b"0", key.as_bytes()]);
-                let receipt = encode(&[b"PING", &[&b"eagle-moved"[..], &fields].concat()]);
-                if self.has_receipts {
-                    self.append(source, COMMANDS_RECORD, receipt);
-                }
-                self.write(source, &format!("DEL {key}"));
+            if is_atomic {
+                self.write(importer, &format!("RESTORE {key} 0 value"));
+            } else {
+                self.move_key(key, source, importer);
             }
         }
         self.owners[index] = importer;
@@ -92,6 +92,17 @@ impl ClusterHistory {
         for key in keys.into_iter().filter(|_| is_atomic) {
             self.write(source, &format!("DEL {key}"));
         }
+    }
+
+    fn move_key(&mut self, key: &str, source: usize, importer: usize) {
+        self.write(importer, &format!("RESTORE {key} 0 value"));
+        let importer_ms = (self.now_ms + self.skews_ms[importer]).to_string();
+        let fields = encode(&[importer_ms.as_bytes(), b"0", key.as_bytes()]);
+        let receipt = encode(&[b"PING", &[&b"eagle-moved"[..], &fields].concat()]);
+        if self.has_receipts {
+            self.append(source, COMMANDS_RECORD, receipt);
+        }
+        self.write(source, &format!("DEL {key}"));
     }
 
     /// The groups learn of a new topology in any order. It may have an open slot, with an importer.
@@ -213,6 +224,8 @@ fn check_restore(dir: &Path, context: &str) -> bool {
         let (owners, others): (Vec<&RestoredGroup>, Vec<_>) =
             groups.iter().partition(|it| it.has_slot("owned", slot));
         assert_eq!(owners.len(), 1, "{context}{groups:?}");
+        let importers = others.iter().filter(|it| it.has_slot("importing", slot)).count();
+        assert!(importers <= 1, "{slot} has two importers: {context}{groups:?}");
         for key in keys {
             let is_kept = groups.iter().any(|it| it.keys.contains(key));
             assert!(is_kept, "{key} is lost: {context}{groups:?}");
@@ -242,13 +255,11 @@ fn a_restore_during_migrations_has_each_slot_and_key() {
         let (code, printed) =
             history.upload(ends_ms).tool("restore", &args[..if has_time { 3 } else { 1 }]);
         let context = format!("EAGLE_SEED={seed}\n{printed}");
-        let is_refused =
-            ["Choose another time", "does not cover"].iter().any(|it| printed.contains(it));
-        assert_eq!(code, i32::from(is_refused && !has_time), "{context}");
-        let is_open = !is_refused && check_restore(dir.path(), &context);
-        let events = [is_refused, is_open, printed.contains("are included")];
+        assert_eq!(code, 0, "{context}");
+        let is_open = check_restore(dir.path(), &context);
+        let events = [is_open, printed.contains("are left out"), printed.contains("are included")];
         counts.iter_mut().zip(events).for_each(|(count, event)| *count += u64::from(event));
     }
     let total = seeds(0..SEEDS).count() as u64;
-    assert!(total < SEEDS || !counts.contains(&0) && counts[0] < total / 10, "{counts:?}");
+    assert!(total < SEEDS || !counts.contains(&0), "{counts:?}");
 }
