@@ -30,10 +30,6 @@ use crate::{
     topology::{GroupId, SlotSet, Topology},
 };
 
-/// A backup that ends this long before another may be from before a restore of the cluster, which
-/// begins the topology versions anew.
-const STALE_MS: u64 = 600_000;
-
 /// The owners of all slots, as one group knows them.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SlotAssignment {
@@ -162,6 +158,26 @@ impl GroupView {
             "The backup of group {} ends before it got the slots {gained}. Choose another time",
             self.group
         ))
+    }
+
+    /// Fails if its backup ends during a migration whose importer has given the slot up since. No
+    /// restore would have the importer's writes to the moved keys.
+    fn check_importers(&self, owned: &SlotSet, views: &[Self]) -> Result<(), BackupError> {
+        let is_given_up = |slot: &SlotId, group: GroupId| {
+            views.iter().any(|it| {
+                it.group == group
+                    && it.assignment.topology_version > self.assignment.topology_version
+                    && !it.imports_of(group).contains(*slot)
+            })
+        };
+        let exports = self.exports(owned).into_iter();
+        let lost: SlotSet = exports
+            .filter_map(|(slot, group)| SlotId::new(slot).filter(|slot| is_given_up(slot, group)))
+            .collect();
+        match self.target {
+            RestoreTarget::Latest if !lost.is_empty() => Err(self.ends_before_import(&lost)),
+            _ => Ok(()),
+        }
     }
 
     fn slots_of(&self, group: GroupId) -> SlotSet {
@@ -377,6 +393,7 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         views.iter().zip(&shares).flat_map(|(view, owned)| view.exports(owned)).collect();
     let mut plan = Vec::new();
     for (view, owned) in views.iter().zip(shares) {
+        view.check_importers(&owned, views)?;
         // Their migration is committed, so the target has their keys before it learns of that.
         let gained = newest.slots_of(view.group).without(&taken);
         if !gained.is_empty() && view.unix_ms < newest.unix_ms {
@@ -402,10 +419,12 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
 /// The slots that a view has as open, and that another group owns in a later topology. That group
 /// has all their keys, whatever the clocks say.
 fn migrated_since(view: &GroupView, views: &[GroupView]) -> SlotSet {
-    let SlotAssignment { migrating, topology_version, .. } = &view.assignment;
-    let later = views.iter().filter(|it| {
-        it.assignment.topology_version > *topology_version && it.unix_ms + STALE_MS > view.unix_ms
-    });
+    let SlotAssignment { owners, migrating, topology_version, .. } = &view.assignment;
+    // A stranger may be from before a restore of the cluster, which begins the versions anew.
+    let is_member = |group| owners.contains_key(&group) || !view.imports_of(group).is_empty();
+    let later = views
+        .iter()
+        .filter(|it| it.assignment.topology_version > *topology_version && is_member(it.group));
     let unclaimed = later.fold(migrating.clone(), |open, it| open.without(&it.slots_of(it.group)));
     migrating.without(&unclaimed)
 }

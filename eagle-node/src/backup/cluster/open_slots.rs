@@ -87,7 +87,7 @@ pub(super) fn keep_migrated_keys(
             }
         }
         if !ends_ms.is_empty() {
-            let mut kept = MoveScanner::read(reader, catalog, view, &ends_ms, &share.owned)?;
+            let mut kept = MoveScanner::read(reader, catalog, view, &ends_ms)?;
             kept.unchecked = kept.unchecked.without(&share.importing.without(&share.owned));
             plan[at].kept = kept;
         }
@@ -115,13 +115,12 @@ impl<'a> MoveScanner<'a> {
         catalog: &BackupCatalog,
         view: &GroupView,
         ends_ms: &'a BTreeMap<SlotId, u64>,
-        owned: &SlotSet,
     ) -> Result<KeptKeys, BackupError> {
         let slots = ends_ms.keys().copied().collect();
         let mut chains = catalog.chains_for(Some(view.group), view.target)?.into_iter();
         let scan = |chain| Self::read_chain(reader, chain, view, ends_ms);
         let mut kept = scan(chains.next().expect("there is one"))?;
-        if kept.unchecked.iter().any(|slot| owned.contains(slot)) {
+        if !kept.unchecked.is_empty() {
             let mut chosen = None;
             for chain in chains {
                 let is_closed = open_at_start(reader, &chain, &slots).is_ok_and(|it| it.is_empty());
@@ -173,12 +172,13 @@ impl<'a> MoveScanner<'a> {
 
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
+        let owned = owners.get(&self.group);
         // The keys of an earlier migration of a slot may have been deleted elsewhere.
-        let is_over = |slot| !migrating.contains(slot) && self.ends_ms[&slot] == 0;
+        let is_over = |slot| !owned.is_some_and(|it| it.contains(slot)) && self.ends_ms[&slot] == 0;
         if self.ends_ms.keys().copied().any(is_over) {
             self.kept.deletions.retain(|(_, key), _| !is_over(SlotId::of(key)));
         }
-        let owned = owners.get(&self.group).filter(|_| !has_receipts);
+        let owned = owned.filter(|_| !has_receipts);
         self.open_without_receipts =
             owned.map(|owned| migrating.without(&migrating.without(owned))).unwrap_or_default();
     }

@@ -252,8 +252,9 @@ impl SpoolUploader {
         }
         if verdict == Err(ForeignReason::Superseded) {
             tracing::warn!("Another server has continued this one's backup, so their data differ");
-            // By this ID, the server that has superseded it recognizes its successor.
-            let id = candidate.last_claim.map(|(_, nonce)| DataSetId::from_nonce(nonce));
+            // By this ID, the server that has superseded it recognizes its successor. Copies
+            // of a folder share its last claim, and must not share an ID.
+            let id = candidate.held_claim.map(|(_, nonce)| DataSetId::from_nonce(nonce));
             let new = DataSetRecord {
                 id: id.unwrap_or_else(DataSetId::random),
                 ..DataSetRecord::default()

@@ -263,3 +263,20 @@ fn a_restore_during_migrations_has_each_slot_and_key() {
     let total = seeds(0..SEEDS).count() as u64;
     assert!(total < SEEDS || !counts.contains(&0), "{counts:?}");
 }
+
+#[test]
+fn a_group_from_before_a_restore_gets_no_open_slot() {
+    // The third group owns the slot in a higher version, which the restored cluster has abandoned.
+    let mut history = ClusterHistory::generate(0);
+    (history.settled_groups, history.owners, history.version) = (2, [2, 0], 100);
+    history.publish(None);
+    let abandoned = std::mem::take(&mut history.records)[2].clone();
+    (history.owners, history.version) = ([0, 0], 0);
+    history.publish(Some((SLOTS[0].0, 1)));
+    history.write(0, "SET {b}new 1");
+    history.records[2] = abandoned;
+    let ends_ms = [90_000, 90_000, 80_000].map(|ms| START_MS + ms);
+    let (dir, _) = history.upload(ends_ms).restore_dir(&[]);
+    let source = RestoredGroup::read(&dir.path().join("0"));
+    assert!(source.has_slot("owned", SLOTS[0].0) && source.keys.contains("{b}new"), "{source:?}");
+}
