@@ -160,24 +160,9 @@ impl GroupView {
         ))
     }
 
-    /// Fails if its backup ends during a migration whose importer has given the slot up since. No
-    /// restore would have the importer's writes to the moved keys.
-    fn check_importers(&self, owned: &SlotSet, views: &[Self]) -> Result<(), BackupError> {
-        let is_given_up = |slot: &SlotId, group: GroupId| {
-            views.iter().any(|it| {
-                it.group == group
-                    && it.assignment.topology_version > self.assignment.topology_version
-                    && !it.imports_of(group).contains(*slot)
-            })
-        };
-        let exports = self.exports(owned).into_iter();
-        let lost: SlotSet = exports
-            .filter_map(|(slot, group)| SlotId::new(slot).filter(|slot| is_given_up(slot, group)))
-            .collect();
-        match self.target {
-            RestoreTarget::Latest if !lost.is_empty() => Err(self.ends_before_import(&lost)),
-            _ => Ok(()),
-        }
+    /// The first time that its restore lacks.
+    fn end_ms(&self) -> u64 {
+        if let RestoreTarget::Time(unix_ms) = self.target { unix_ms } else { self.unix_ms }
     }
 
     fn slots_of(&self, group: GroupId) -> SlotSet {
@@ -251,19 +236,18 @@ pub(crate) fn plan_cluster(
         read(**group)?;
     }
     let ends = views.iter().filter(|view| members.contains(&&view.group)).map(|view| view.unix_ms);
-    match (assign_slots(&views), target, ends.min()) {
-        (Err(error), RestoreTarget::Latest, Some(common_ms)) => {
+    let plan = assign_slots(&views).and_then(|mut plan| {
+        open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan).map(|()| plan)
+    });
+    match (plan, target, ends.min()) {
+        (Err(error @ BackupError::NotCovered(_)), RestoreTarget::Latest, Some(common_ms)) => {
             // By the clock of a source, a migration may have ended before its importer's backup.
             let times = [0, 1, 2, 4, 8, 16, 32].map(|s| common_ms.saturating_sub(1000 * s));
             let mut plans =
                 times.into_iter().map(|at| plan_cluster(reader, catalog, RestoreTarget::Time(at)));
             plans.find(|it| !matches!(it, Err(BackupError::NotCovered(_)))).unwrap_or(Err(error))
         }
-        (plan, ..) => {
-            let mut plan = plan?;
-            open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan)?;
-            Ok(plan)
-        }
+        (plan, ..) => plan,
     }
 }
 
@@ -393,7 +377,6 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         views.iter().zip(&shares).flat_map(|(view, owned)| view.exports(owned)).collect();
     let mut plan = Vec::new();
     for (view, owned) in views.iter().zip(shares) {
-        view.check_importers(&owned, views)?;
         // Their migration is committed, so the target has their keys before it learns of that.
         let gained = newest.slots_of(view.group).without(&taken);
         if !gained.is_empty() && view.unix_ms < newest.unix_ms {

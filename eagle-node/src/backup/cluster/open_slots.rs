@@ -22,7 +22,6 @@ use crate::{
         store::SegmentSpan,
     },
     client::request_parser::iter_args,
-    cluster::restored::RestoredSlots,
     topology::{GroupId, SlotSet},
 };
 
@@ -35,8 +34,8 @@ type QualifiedKey = (u64, Vec<u8>);
 /// The keys that a source has migrated, and that the restores of its importers lack.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// The positions of their deletions.
-    deletions: AHashMap<QualifiedKey, StreamPosition>,
+    /// The positions of their deletions, and the times of their receipts.
+    deletions: AHashMap<QualifiedKey, (StreamPosition, u64)>,
     /// The slots from which it may have moved such keys before its oldest snapshot.
     pub(super) unchecked: SlotSet,
 }
@@ -44,7 +43,7 @@ pub(crate) struct KeptKeys {
 impl KeptKeys {
     /// Whether a chain has all of those deletions, so that its snapshot precedes them.
     pub(in crate::backup) fn are_in(&self, chain: &RestoreChain) -> bool {
-        self.deletions.values().all(|at| {
+        self.deletions.values().all(|(at, _)| {
             chain
                 .spans()
                 .any(|it| it.timeline == at.timeline && it.sequences.contains(&at.sequence))
@@ -56,40 +55,62 @@ impl KeptKeys {
         if self.deletions.is_empty() || !write.has_name("DEL") {
             return write.request.into();
         }
-        let is_deleted =
-            |key: &&[u8]| self.deletions.get(&(write.db, key.to_vec())) != Some(&write.position);
+        let is_deleted = |key: &&[u8]| {
+            self.deletions
+                .get(&(write.db, key.to_vec()))
+                .is_none_or(|(at, _)| *at != write.position)
+        };
         let keys = iter_args(write.request).skip(1).filter(is_deleted);
         let argv = Vec::from_iter([&b"DEL"[..]].into_iter().chain(keys));
         if argv.len() > 1 { encode(&argv) } else { Vec::new() }.into()
     }
 }
 
-/// Finds the keys that each group of a plan must keep.
+/// The restore of the other group of an open slot.
+#[derive(Clone, Copy, Debug)]
+struct ReceiverRestore {
+    end_ms: u64,
+    /// Otherwise it has no keys of the slot.
+    has_slot: bool,
+}
+
+/// Finds the keys that each group of a plan must keep. Fails if no restore would have an importer's
+/// writes to the moved keys.
 pub(super) fn keep_migrated_keys(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,
     views: &[GroupView],
     plan: &mut [GroupRestore],
 ) -> Result<(), BackupError> {
-    for at in 0..plan.len() {
-        let Some(share) = &plan[at].slots else { continue };
-        let view = views.iter().find(|view| view.group == share.group).expect("it is planned");
-        let (exports, mut ends_ms) = (view.exports(&share.owned), BTreeMap::new());
-        for slot in share.importing.iter() {
+    let shares = Vec::from_iter(plan.iter().filter_map(|part| part.slots.clone()));
+    let view_of = |group| views.iter().find(|view| view.group == group);
+    for (part, share) in plan.iter_mut().zip(&shares) {
+        let view = view_of(share.group).expect("it is planned");
+        let (exports, imports) =
+            (view.exports(&share.owned), share.importing.without(&share.owned));
+        let receiver = |slot: SlotId| {
             // An importer may have moved keys back to the owner.
-            let is_receiver = |other: &RestoredSlots| match exports.get(&slot.get()) {
-                Some(group) => other.group == *group && other.importing.contains(slot),
-                None => other.owned.contains(slot),
-            };
-            let receiver = plan.iter().find(|part| part.slots.as_ref().is_some_and(is_receiver));
-            if exports.contains_key(&slot.get()) || !share.owned.contains(slot) {
-                ends_ms.insert(slot, receiver.map_or(Ok(0), |part| part.until_ms(catalog))?);
-            }
+            let owner = shares.iter().find(|it| imports.contains(slot) && it.owned.contains(slot));
+            let group = *exports.get(&slot.get()).or(owner.map(|it| &it.group))?;
+            let has_slot = shares.iter().any(|it| it.group == group && it.importing.contains(slot));
+            let end_ms = view_of(group).map_or(0, GroupView::end_ms);
+            Some((slot, ReceiverRestore { end_ms, has_slot }))
+        };
+        let receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
+        if receivers.is_empty() {
+            continue;
         }
-        if !ends_ms.is_empty() {
-            let mut kept = MoveScanner::read(reader, catalog, view, &ends_ms)?;
-            kept.unchecked = kept.unchecked.without(&share.importing.without(&share.owned));
-            plan[at].kept = kept;
+        part.kept = MoveScanner::read(reader, catalog, view, &receivers)?;
+        part.kept.unchecked = part.kept.unchecked.without(&imports);
+        for ((_, key), (_, importer_ms)) in &part.kept.deletions {
+            let slot = SlotId::of(key);
+            if *importer_ms < receivers[&slot].end_ms {
+                return Err(BackupError::NotCovered(format!(
+                    "The importer of slot {} has given it up, unknown to its source. Choose another \
+                     time",
+                    slot.get()
+                )));
+            }
         }
     }
     Ok(())
@@ -97,9 +118,7 @@ pub(super) fn keep_migrated_keys(
 
 /// Reads the stream of a source, up to the target of its restore.
 struct MoveScanner<'a> {
-    /// For each open slot, the first time that the other group's restore lacks. It is 0 if that
-    /// has no keys of the slot.
-    ends_ms: &'a BTreeMap<SlotId, u64>,
+    receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
     /// The importer's time for each key that it is about to delete.
     receipts: AHashMap<QualifiedKey, u64>,
     /// Its own slots that are open, while the stream has no receipts.
@@ -114,11 +133,11 @@ impl<'a> MoveScanner<'a> {
         reader: BackupReader<'_>,
         catalog: &BackupCatalog,
         view: &GroupView,
-        ends_ms: &'a BTreeMap<SlotId, u64>,
+        receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
     ) -> Result<KeptKeys, BackupError> {
-        let slots = ends_ms.keys().copied().collect();
+        let slots = receivers.keys().copied().collect();
         let mut chains = catalog.chains_for(Some(view.group), view.target)?.into_iter();
-        let scan = |chain| Self::read_chain(reader, chain, view, ends_ms);
+        let scan = |chain| Self::read_chain(reader, chain, view, receivers);
         let mut kept = scan(chains.next().expect("there is one"))?;
         if !kept.unchecked.is_empty() {
             let mut chosen = None;
@@ -142,11 +161,11 @@ impl<'a> MoveScanner<'a> {
         reader: BackupReader<'_>,
         mut chain: RestoreChain,
         &GroupView { group, target, .. }: &GroupView,
-        ends_ms: &'a BTreeMap<SlotId, u64>,
+        receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
     ) -> Result<KeptKeys, BackupError> {
-        let unchecked = open_at_start(reader, &chain, &ends_ms.keys().copied().collect())?;
+        let unchecked = open_at_start(reader, &chain, &receivers.keys().copied().collect())?;
         let mut scanner = Self {
-            ends_ms,
+            receivers,
             group,
             receipts: AHashMap::new(),
             open_without_receipts: SlotSet::default(),
@@ -172,13 +191,14 @@ impl<'a> MoveScanner<'a> {
 
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
-        let owned = owners.get(&self.group);
-        // The keys of an earlier migration of a slot may have been deleted elsewhere.
-        let is_over = |slot| !owned.is_some_and(|it| it.contains(slot)) && self.ends_ms[&slot] == 0;
-        if self.ends_ms.keys().copied().any(is_over) {
-            self.kept.deletions.retain(|(_, key), _| !is_over(SlotId::of(key)));
+        // What an importer has received in an earlier migration may have been deleted there.
+        if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
+            self.kept.deletions.retain(|(_, key), (_, importer_ms)| {
+                let slot = SlotId::of(key);
+                migrating.contains(slot) || *importer_ms >= self.receivers[&slot].end_ms
+            });
         }
-        let owned = owned.filter(|_| !has_receipts);
+        let owned = owners.get(&self.group).filter(|_| !has_receipts);
         self.open_without_receipts =
             owned.map(|owned| migrating.without(&migrating.without(owned))).unwrap_or_default();
     }
@@ -186,7 +206,7 @@ impl<'a> MoveScanner<'a> {
     fn add_write(&mut self, write: &RecordedWrite<'_>) {
         for name in write.keys() {
             let slot = SlotId::of(name);
-            let Some(&end_ms) = self.ends_ms.get(&slot) else { continue };
+            let Some(receiver) = self.receivers.get(&slot) else { continue };
             let key = (write.db, name.to_vec());
             self.kept.deletions.remove(&key);
             if !write.has_name("DEL") {
@@ -195,8 +215,8 @@ impl<'a> MoveScanner<'a> {
             let assumed_ms =
                 self.open_without_receipts.contains(slot).then(|| write.unix_ms + ASSUMED_SKEW_MS);
             match self.receipts.remove(&key).or(assumed_ms) {
-                Some(importer_ms) if importer_ms >= end_ms => {
-                    self.kept.deletions.insert(key, write.position);
+                Some(importer_ms) if importer_ms >= receiver.end_ms || !receiver.has_slot => {
+                    self.kept.deletions.insert(key, (write.position, importer_ms));
                 }
                 // The importer then has the earlier keys too.
                 Some(_) if self.kept.unchecked.contains(slot) => {

@@ -255,8 +255,11 @@ fn a_restore_during_migrations_has_each_slot_and_key() {
         let (code, printed) =
             history.upload(ends_ms).tool("restore", &args[..if has_time { 3 } else { 1 }]);
         let context = format!("EAGLE_SEED={seed}\n{printed}");
-        assert_eq!(code, 0, "{context}");
-        let is_open = check_restore(dir.path(), &context);
+        // Only if a slot can go and return within the skew of the clocks.
+        let has_large_skew = history.skews_ms.iter().any(|ms| *ms > 300);
+        let is_refused = has_time && has_large_skew && printed.contains("has given it up");
+        assert_eq!(code, i32::from(is_refused), "{context}");
+        let is_open = !is_refused && check_restore(dir.path(), &context);
         let events = [is_open, printed.contains("are left out"), printed.contains("are included")];
         counts.iter_mut().zip(events).for_each(|(count, event)| *count += u64::from(event));
     }
