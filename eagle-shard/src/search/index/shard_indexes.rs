@@ -93,6 +93,12 @@ impl DirtyKeys {
         }
     }
 
+    fn set_prefixes(&mut self, mut prefixes: Vec<Box<[u8]>>) {
+        prefixes.compact_sort();
+        prefixes.dedup_by(|next, shorter| next.starts_with(shorter));
+        self.prefixes = prefixes;
+    }
+
     /// Whether any index covers a key.
     pub(crate) fn is_covered(&self, key: &[u8]) -> bool {
         let before = &self.prefixes[..self.prefixes.partition_point(|prefix| **prefix <= *key)];
@@ -397,16 +403,14 @@ impl Shard {
     pub fn set_catalog(&mut self, catalog: &Arc<IndexCatalog>, scans_all: bool) {
         self.index_dirty_keys();
         self.search.apply_catalog(catalog, scans_all, self.idle_clock);
-        let dirty = &mut self.changes.dirty_keys;
-        dirty.prefixes.clear();
+        let mut prefixes = Vec::new();
         for definition in catalog.definitions() {
             if definition.prefixes.is_empty() {
-                dirty.prefixes.push(Box::default());
+                prefixes.push(Box::default());
             }
-            dirty.prefixes.extend(definition.prefixes.iter().map(|prefix| prefix[..].into()));
+            prefixes.extend(definition.prefixes.iter().map(|prefix| prefix[..].into()));
         }
-        dirty.prefixes.compact_sort();
-        dirty.prefixes.dedup_by(|next, shorter| next.starts_with(shorter));
+        self.changes.dirty_keys.set_prefixes(prefixes);
         self.changes.set_indexed(!catalog.is_empty());
         self.attach_saved_indexes();
     }
@@ -713,5 +717,23 @@ impl Shard {
         let has_more = search.indexes[at].index.len() > keys.len() as u64;
         self.search = search;
         (keys, has_more)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_covered_by_any_of_nested_prefixes() {
+        // Short words of two letters nest and repeat often.
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut word = || Box::from_iter((0..rng.usize(..5)).map(|_| rng.u8(b'a'..=b'b')));
+        for count in (0..6).cycle().take(600) {
+            let (prefixes, key) = (Vec::from_iter((0..count).map(|_| word())), word());
+            let mut dirty = DirtyKeys::default();
+            dirty.set_prefixes(prefixes.clone());
+            assert_eq!(dirty.is_covered(&key), prefixes.iter().any(|it| key.starts_with(it)));
+        }
     }
 }
