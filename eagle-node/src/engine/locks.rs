@@ -110,6 +110,17 @@ impl LockWaiter {
     }
 }
 
+/// A request that is being served, and may have to wait again.
+#[derive(Clone, Copy, Debug)]
+struct DequeuedRequest {
+    ticket: u64,
+    client: ClientId,
+    is_not_overtaken: bool,
+    /// Any other request may have waited for it. They are woken only if it is not queued again, or
+    /// else it would wake itself forever.
+    wakes_all: bool,
+}
+
 /// The locks of one shard, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub struct LockTable {
@@ -133,9 +144,8 @@ pub struct LockTable {
     waiting: BTreeMap<u64, LockWaiter>,
     /// The last ticket issued.
     last_ticket: u64,
-    /// The ticket and client of the request that `pop_runnable_if` has just returned, and
-    /// whether it was in `not_overtaken`.
-    just_dequeued: Option<(u64, (CoreId, ConnId), bool)>,
+    /// The request that `pop_runnable_if` has just returned, unless it was queued again.
+    just_dequeued: Option<DequeuedRequest>,
     by_key: AHashMap<u64, BTreeSet<u64>>,
     by_client: AHashMap<(CoreId, ConnId), BTreeSet<u64>>,
     /// Requests that wait for a lock on all keys, each with the sliced writes that had started.
@@ -326,9 +336,9 @@ impl LockTable {
     /// its ticket, so that its client's later requests do not overtake it.
     pub fn enqueue(&mut self, waiting: LockWaiter) {
         self.last_ticket += 1;
-        let requeued = self.just_dequeued.take_if(|(_, client, _)| *client == waiting.client());
-        let ticket = requeued.map_or(self.last_ticket, |(ticket, ..)| ticket);
-        if requeued.is_some_and(|(.., is_not_overtaken)| is_not_overtaken) {
+        let requeued = self.just_dequeued.take_if(|it| it.client == waiting.client());
+        let ticket = requeued.map_or(self.last_ticket, |it| it.ticket);
+        if requeued.is_some_and(|it| it.is_not_overtaken) {
             self.not_overtaken.insert(ticket);
         }
         self.by_client.entry(waiting.client()).or_default().insert(ticket);
@@ -464,7 +474,9 @@ impl LockTable {
         &mut self,
         mut is_ready: impl FnMut(&LockWaiter) -> bool,
     ) -> Option<LockWaiter> {
-        self.just_dequeued = None;
+        if self.just_dequeued.take().is_some_and(|it| it.wakes_all) {
+            self.wake_all();
+        }
         loop {
             if self.is_all_exclusive {
                 // The unlock wakes all requests.
@@ -490,8 +502,10 @@ impl LockTable {
                 }
                 eagle_pmem::reached!("lock_waiter_woken");
                 let is_not_overtaken = self.not_overtaken.contains(&ticket);
-                let waiting = self.remove_waiter(ticket);
-                self.just_dequeued = Some((ticket, waiting.client(), is_not_overtaken));
+                let (waiting, wakes_all) = self.take_waiter(ticket);
+                let client = waiting.client();
+                self.just_dequeued =
+                    Some(DequeuedRequest { ticket, client, is_not_overtaken, wakes_all });
                 return Some(waiting);
             }
         }
@@ -513,17 +527,24 @@ impl LockTable {
 
     /// Removes a request, and wakes those queued after it.
     fn remove_waiter(&mut self, ticket: u64) -> LockWaiter {
+        let (waiting, wakes_all) = self.take_waiter(ticket);
+        if wakes_all {
+            self.wake_all();
+        }
+        waiting
+    }
+
+    /// Only wakes those in its own queues. Also returns whether others may have waited for it.
+    fn take_waiter(&mut self, ticket: u64) -> (LockWaiter, bool) {
         let waiting = self.waiting.remove(&ticket).expect("it waits");
         let client = waiting.client();
         self.woken.extend(remove_from_queue(&mut self.by_client, &client, ticket));
         for key in &waiting.keys {
             self.woken.extend(remove_from_queue(&mut self.by_key, key, ticket));
         }
-        if self.all_keys_waiters.remove(&ticket).is_some() | self.not_overtaken.remove(&ticket) {
-            self.wake_all();
-        }
         self.update_in_use();
-        waiting
+        let needs_all_keys = self.all_keys_waiters.remove(&ticket).is_some();
+        (waiting, needs_all_keys | self.not_overtaken.remove(&ticket))
     }
 
     /// Makes `pop_runnable_if` check every request again.
@@ -716,6 +737,24 @@ mod tests {
             let _write = locks.sliced_writes.start();
             assert_eq!(overtakes(&locks), count < YIELDS_MAX);
         }
+    }
+
+    #[test]
+    fn a_request_that_is_queued_again_does_not_wake_itself() {
+        // It has waited for the disk, and then for the memory of scripts. A flush waits for it.
+        let mut locks = LockTable::default();
+        locks.enqueue(waiter(1, RequestKind::Run, "set", &[7]));
+        locks.enqueue(waiter(2, Lock(LockRange::Shard), "flushall", &[]));
+        locks.wake_all();
+        assert!(locks.pop_runnable_if(|_| false).is_none());
+        locks.wake_all();
+        let script = locks.pop_runnable_if(|_| true).expect("its records have arrived");
+        locks.enqueue(script);
+        assert!(locks.pop_runnable_if(|_| true).is_none());
+        locks.wake_all();
+        let served =
+            std::iter::from_fn(|| Some(locks.pop_runnable_if(|_| true)?.request.conn.index));
+        assert_eq!(Vec::from_iter(served), [1, 2]);
     }
 
     #[test]
