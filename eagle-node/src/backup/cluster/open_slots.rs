@@ -72,6 +72,7 @@ struct ReceiverRestore {
     end_ms: u64,
     /// Otherwise it has no keys of the slot.
     has_slot: bool,
+    is_owner: bool,
 }
 
 /// Finds the keys that each group of a plan must keep. Fails if no restore would have an importer's
@@ -94,7 +95,7 @@ pub(super) fn keep_migrated_keys(
             let group = *exports.get(&slot.get()).or(owner.map(|it| &it.group))?;
             let has_slot = shares.iter().any(|it| it.group == group && it.importing.contains(slot));
             let end_ms = view_of(group).map_or(0, GroupView::end_ms);
-            Some((slot, ReceiverRestore { end_ms, has_slot }))
+            Some((slot, ReceiverRestore { end_ms, has_slot, is_owner: owner.is_some() }))
         };
         let receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
         if receivers.is_empty() {
@@ -191,14 +192,18 @@ impl<'a> MoveScanner<'a> {
 
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
+        let owned = owners.get(&self.group);
         // What an importer has received in an earlier migration may have been deleted there.
         if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
             self.kept.deletions.retain(|(_, key), (_, importer_ms)| {
                 let slot = SlotId::of(key);
-                migrating.contains(slot) || *importer_ms >= self.receivers[&slot].end_ms
+                let receiver = self.receivers[&slot];
+                // A slot that has left its restored owner returns later with all its keys.
+                let returns = !receiver.is_owner && !owned.is_some_and(|it| it.contains(slot));
+                migrating.contains(slot) || *importer_ms >= receiver.end_ms && !returns
             });
         }
-        let owned = owners.get(&self.group).filter(|_| !has_receipts);
+        let owned = owned.filter(|_| !has_receipts);
         self.open_without_receipts =
             owned.map(|owned| migrating.without(&migrating.without(owned))).unwrap_or_default();
     }
