@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::open_slots::KeptKeys;
 use super::{
-    catalog::{BackupCatalog, RestoreTarget},
+    catalog::{BackupCatalog, RestoreChain, RestoreTarget},
     error::BackupError,
     name::format_time,
     reader::{BackupReader, ReplayEvent, WriteScanner},
@@ -44,10 +44,13 @@ pub(super) struct SlotAssignment {
     /// The stream has a receipt for each `MIGRATE`, as it does since 0.5.0.
     #[serde(default)]
     has_receipts: bool,
+    /// A restore changes it. It is 0 before 0.5.0.
+    #[serde(default)]
+    cluster_id: u64,
 }
 
 impl SlotAssignment {
-    pub(super) fn new(topology: &Topology) -> Self {
+    pub(super) fn new(topology: &Topology, cluster_id: u64) -> Self {
         let owners = topology.groups().map(|group| (group.id, topology.slots_of(group.primary)));
         let importers = topology.key_migrations().filter_map(|(slot, migration)| {
             let node = migration.importing.map(|(node, _)| node).or(migration.migrating_to)?;
@@ -59,7 +62,20 @@ impl SlotAssignment {
             owners: owners.filter(|(_, slots)| !slots.is_empty()).collect(),
             migrating: topology.key_migrations().map(|(slot, _)| slot).collect(),
             has_receipts: true,
+            cluster_id,
         }
+    }
+
+    /// The slots that may be migrating to a group.
+    fn imports_of(&self, group: GroupId) -> SlotSet {
+        let Self { migrating, importers, .. } = self;
+        let is_importer = |slot| importers.as_ref().is_none_or(|it| it.get(&slot) == Some(&group));
+        migrating.iter().filter(|slot| is_importer(slot.get())).collect()
+    }
+
+    /// Whether a group owns or imports slots.
+    fn has_member(&self, group: GroupId) -> bool {
+        self.owners.contains_key(&group) || !self.imports_of(group).is_empty()
     }
 }
 
@@ -79,34 +95,38 @@ impl GroupView {
         group: GroupId,
         target: RestoreTarget,
     ) -> Result<Self, BackupError> {
-        let (mut chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
-        let mut unix_ms = chain.until_ms;
-        if let RestoreTarget::Time(at) = target {
-            reader.store.narrow_span(&mut chain.segments, &(0..=at))?;
-            unix_ms = at;
+        let (chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
+        let unix_ms = if let RestoreTarget::Time(at) = target { at } else { chain.until_ms };
+        read_assignments(reader, chain, target, &mut |last| {
+            found = Some(last);
+            false
+        })?;
+        let missing =
+            || BackupError::NotCovered(format!("The backup lacks the slots of group {group}"));
+        Ok(Self { group, target, unix_ms, assignment: found.ok_or_else(missing)? })
+    }
+
+    /// Those of these slots that it has stopped importing at some time after a topology version.
+    fn closed_since(
+        &self,
+        reader: BackupReader<'_>,
+        catalog: &BackupCatalog,
+        slots: &SlotSet,
+        version: u64,
+    ) -> Result<SlotSet, BackupError> {
+        let mut closed = SlotSet::default();
+        if self.assignment.topology_version > version {
+            let chain = catalog.chains_for(Some(self.group), self.target)?.pop().expect("a chain");
+            read_assignments(reader, chain, self.target, &mut |assignment| {
+                let is_later = assignment.topology_version > version
+                    && assignment.cluster_id == self.assignment.cluster_id;
+                if is_later {
+                    closed = closed.with(&slots.without(&assignment.imports_of(self.group)));
+                }
+                is_later && closed != *slots
+            })?;
         }
-        let segments = chain.spans().flat_map(|span| {
-            span.sequences.clone().map(|at| SegmentSpan { sequences: at..at + 1, ..*span })
-        });
-        // Each segment has the slots, except a bridge.
-        for (nth, mut segment) in segments.rev().enumerate() {
-            reader.progress.expect(reader.store.narrow_span(&mut segment, &(0..=u64::MAX))?.0);
-            replay(
-                reader,
-                &[segment],
-                if nth == 0 { target } else { RestoreTarget::Latest },
-                &mut |event| {
-                    if let ReplayEvent::Slots(assignment) = event {
-                        found = Some(assignment);
-                    }
-                    Ok(())
-                },
-            )?;
-            if let Some(assignment) = found {
-                return Ok(Self { group, target, unix_ms, assignment });
-            }
-        }
-        Err(BackupError::NotCovered(format!("The backup lacks the slots of group {group}")))
+        Ok(closed)
     }
 
     /// The time that includes its last write to these slots before it learns that it owns them.
@@ -173,13 +193,6 @@ impl GroupView {
         self.assignment.owners.values().flat_map(SlotSet::iter).collect()
     }
 
-    /// The slots that may be migrating to a group.
-    fn imports_of(&self, group: GroupId) -> SlotSet {
-        let SlotAssignment { migrating, importers, .. } = &self.assignment;
-        let is_importer = |slot| importers.as_ref().is_none_or(|it| it.get(&slot) == Some(&group));
-        migrating.iter().filter(|slot| is_importer(slot.get())).collect()
-    }
-
     /// Those of these slots that migrate to other groups key by key.
     fn exports(&self, owned: &SlotSet) -> BTreeMap<u16, GroupId> {
         let mut importers = self.assignment.importers.clone().unwrap_or_default();
@@ -191,13 +204,45 @@ impl GroupView {
 
     /// It keeps no keys of the `foreign` slots, which their owners export to other groups.
     fn to_restore(&self, owned: SlotSet, foreign: &SlotSet, assigned_count: usize) -> GroupRestore {
-        let (group, imports) = (self.group, self.imports_of(self.group).without(foreign));
+        let (group, imports) =
+            (self.group, self.assignment.imports_of(self.group).without(foreign));
         let imports = imports.without(&owned);
         let exports = self.exports(&owned).into_keys().filter_map(SlotId::new);
         let importing: SlotSet = imports.iter().chain(exports).collect();
         let slots = Some(RestoredSlots { group, owned, importing, assigned_count });
         GroupRestore::new(self.target, slots)
     }
+}
+
+/// Calls `visit` with the assignments before a target, the last one first, while it returns true.
+fn read_assignments(
+    reader: BackupReader<'_>,
+    mut chain: RestoreChain,
+    target: RestoreTarget,
+    visit: &mut dyn FnMut(SlotAssignment) -> bool,
+) -> Result<(), BackupError> {
+    if let RestoreTarget::Time(at) = target {
+        reader.store.narrow_span(&mut chain.segments, &(0..=at))?;
+    }
+    let segments = chain.spans().flat_map(|span| {
+        span.sequences.clone().map(|at| SegmentSpan { sequences: at..at + 1, ..*span })
+    });
+    // Each segment has the slots, except a bridge.
+    for (nth, mut segment) in segments.rev().enumerate() {
+        reader.progress.expect(reader.store.narrow_span(&mut segment, &(0..=u64::MAX))?.0);
+        let (mut found, until) =
+            (Vec::new(), if nth == 0 { target } else { RestoreTarget::Latest });
+        replay(reader, &[segment], until, &mut |event| {
+            if let ReplayEvent::Slots(assignment) = event {
+                found.push(assignment);
+            }
+            Ok(())
+        })?;
+        if !found.into_iter().rev().all(&mut *visit) {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Plans the restore of one group with the slots that it knew as its own.
@@ -226,6 +271,7 @@ pub(crate) fn plan_cluster(
     let is_fatal =
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
+    remove_abandoned_groups(&mut views);
     backdate_replaced_groups(&mut views);
     complete_imports(reader, catalog, &mut views)?;
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
@@ -287,6 +333,28 @@ fn changed_time_warning(
         "Group {group} is restored until {planned} instead of {requested}, to keep the keys of a \
          slot migration. Its writes in between are {effect}"
     ))
+}
+
+/// A group that a restore has left out may keep uploading. It is abandoned once a group that it
+/// knows belongs to another cluster, which is complete without it.
+fn remove_abandoned_groups(views: &mut Vec<GroupView>) {
+    let is_complete = |view: &&GroupView| {
+        let SlotAssignment { owners, cluster_id, .. } = &view.assignment;
+        let members = views.iter().filter(|it| it.assignment.cluster_id == *cluster_id);
+        *cluster_id != 0
+            && members.filter(|it| owners.contains_key(&it.group)).count() == owners.len()
+    };
+    let complete = Vec::from_iter(views.iter().filter(is_complete));
+    let is_abandoned = |view: &&GroupView| {
+        complete.iter().any(|it| {
+            it.assignment.cluster_id != view.assignment.cluster_id
+                && it.assignment.owners.contains_key(&it.group)
+                && view.assignment.has_member(it.group)
+                && !it.assignment.has_member(view.group)
+        })
+    };
+    let abandoned = Vec::from_iter(views.iter().filter(is_abandoned).map(|view| view.group));
+    views.retain(|view| !abandoned.contains(&view.group));
 }
 
 /// A group that has lost its slots while it was unreachable may keep uploading. Its view is no
@@ -385,7 +453,7 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
         let owned: SlotSet = owned.iter().chain(gained.iter()).collect();
         if !owned.is_empty()
             || importers.values().any(|group| *group == view.group)
-            || !newest.imports_of(view.group).is_empty()
+            || !newest.assignment.imports_of(view.group).is_empty()
         {
             let first_slot = owned.ranges().next().map_or(u16::MAX, |range| *range.start());
             let foreign = importers.iter().filter(|(_, group)| **group != view.group);
@@ -402,9 +470,9 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
 /// The slots that a view has as open, and that another group owns in a later topology. That group
 /// has all their keys, whatever the clocks say.
 fn migrated_since(view: &GroupView, views: &[GroupView]) -> SlotSet {
-    let SlotAssignment { owners, migrating, topology_version, .. } = &view.assignment;
+    let SlotAssignment { migrating, topology_version, .. } = &view.assignment;
     // A stranger may be from before a restore of the cluster, which begins the versions anew.
-    let is_member = |group| owners.contains_key(&group) || !view.imports_of(group).is_empty();
+    let is_member = |group| view.assignment.has_member(group);
     let later = views
         .iter()
         .filter(|it| it.assignment.topology_version > *topology_version && is_member(it.group));
@@ -479,7 +547,7 @@ mod tests {
             let owned =
                 if topology_version == 1 { ["3299-3300", "3301"] } else { ["3299", "3300-3301"] };
             let owners = ids.into_iter().zip(owned.map(|it| it.parse().unwrap())).collect();
-            let empty = SlotAssignment::new(&Topology::default());
+            let empty = SlotAssignment::new(&Topology::default(), 0);
             let assignment = SlotAssignment { owners, topology_version, ..empty };
             (RecordKind::Slots, unix_ms, serde_json::to_vec(&assignment).unwrap())
         };
@@ -514,7 +582,14 @@ mod tests {
         let owners = (0..).map(group_id).zip(owned.iter().map(|it| it.parse().unwrap())).collect();
         let importers = Some(importer.into_iter().map(|it| (3300, group_id(it))).collect());
         let migrating = importer.into_iter().map(|_| SlotId::of(b"b")).collect();
-        SlotAssignment { owners, migrating, importers, topology_version, has_receipts: true }
+        SlotAssignment {
+            owners,
+            migrating,
+            importers,
+            topology_version,
+            has_receipts: true,
+            cluster_id: 0,
+        }
     }
 
     fn latest_view(number: u8, unix_ms: u64, assignment: SlotAssignment) -> GroupView {
@@ -561,7 +636,8 @@ mod tests {
         let ids = [0, 1].map(|number| GroupId::new([number; 20]));
         let view = |group: usize, unix_ms, slots: [&str; 2]| {
             let owners = ids.into_iter().zip(slots.map(|it| it.parse().unwrap())).collect();
-            let assignment = SlotAssignment { owners, ..SlotAssignment::new(&Topology::default()) };
+            let assignment =
+                SlotAssignment { owners, ..SlotAssignment::new(&Topology::default(), 0) };
             GroupView { group: ids[group], target: RestoreTarget::Latest, unix_ms, assignment }
         };
         for (first, other_ms, is_possible) in

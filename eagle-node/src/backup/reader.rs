@@ -169,6 +169,8 @@ pub(super) enum ReplayEvent<'a> {
 pub(crate) struct RecordedWrite<'a> {
     /// The position of its transaction.
     pub(crate) position: StreamPosition,
+    /// The number of commands before it in its segment.
+    pub(super) index: u64,
     pub(crate) unix_ms: u64,
     pub(crate) db: u64,
     pub(crate) request: &'a [u8],
@@ -264,7 +266,8 @@ impl WriteScanner {
                 db = args.next().and_then(parse_u64).ok_or_else(invalid)?;
             } else if !["PUBLISH", "SPUBLISH", "REPLCONF"].iter().any(|it| is_keyword(name, it)) {
                 let position = StreamPosition { timeline, sequence, index };
-                let write = RecordedWrite { position, unix_ms: record.unix_ms, db, request };
+                let (index, unix_ms) = (self.count - 1, record.unix_ms);
+                let write = RecordedWrite { position, index, unix_ms, db, request };
                 visit(ReplayEvent::Write(&write))?;
             }
         }

@@ -148,7 +148,8 @@ impl TimelineWriter {
         if self.progress.id.group.is_none() {
             return Ok(());
         }
-        let slots = serde_json::to_vec(&SlotAssignment::new(topology))?;
+        let cluster_id = self.shared.cluster.view().map_or(0, |view| view.raft.cluster_id);
+        let slots = serde_json::to_vec(&SlotAssignment::new(topology, cluster_id))?;
         if slots != self.slots {
             self.append(RecordKind::Slots, 0, &slots)?;
             self.slots = slots;

@@ -549,6 +549,7 @@ impl ControlPlane {
         let to_node_id = |id: &u64| topology.node_by_raft_id(*id).map(|node| node.id);
         let pool_state = self.pool_state();
         let raft = RaftStatus {
+            cluster_id: self.cluster_id(),
             term: self.raft_member.term(),
             leader: self
                 .raft_member

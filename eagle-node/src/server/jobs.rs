@@ -177,8 +177,14 @@ fn run_blocking_job(
         },
         JobTask::Migrate { args: argv, database, migrated } => {
             let (loopback, args) = (&context.loopback, argv.as_args());
-            let propagate = |ping| context.replicas.send(ReplEvent::Receipt(ping, unix_ms()));
-            let results = (migrated, &propagate as _);
+            let on_moved = |keys: Vec<&[u8]>, responds| {
+                if let Some(migrator) = &context.migrator
+                    && let Some(ping) = migrator.request_receipt(database.0.into(), keys, responds)
+                {
+                    context.replicas.send(ReplEvent::Receipt(ping, unix_ms()));
+                }
+            };
+            let results = (migrated, on_moved);
             let has_keys =
                 migrate(loopback, shared, tls_proxy::connect, database.0, args, results)?;
             return Ok(i64::from(has_keys));

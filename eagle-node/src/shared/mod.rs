@@ -207,6 +207,8 @@ pub struct SharedState {
     pub replicas: ReplicaRegistry,
     /// The status of the backup to `backup-url`.
     pub backup: RcuCell<BackupStatus>,
+    /// The time that the backup gives to writes at least, even if the clock is set back.
+    pub(crate) backup_clock_ms: AtomicU64,
     /// Which data set the node has.
     pub data_set: DataSetState,
     /// The cores with pub/sub subscribers.
@@ -389,6 +391,7 @@ impl SharedState {
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),
             backup: RcuCell::new(BackupStatus::default()),
+            backup_clock_ms: AtomicU64::new(0),
             data_set: DataSetState::default(),
             subscribers: SubscriberCounts::default(),
             wildcard_subscribers: SubscriberCounts::default(),

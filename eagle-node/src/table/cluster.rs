@@ -350,7 +350,7 @@ const SUBCOMMANDS: &[CommandSpec] = &[
     CommandSpec {
         name: "cluster|syncslots",
         audit: AuditRule::ForKeywords(&["TAKE", "FEED"]),
-        arity: -5,
+        arity: -3,
         // Marked as `syscmd` in `COMMAND DOCS`.
         is_internal: true,
         since: "9.0.0",

@@ -22,11 +22,9 @@ use crate::{
         store::SegmentSpan,
     },
     client::request_parser::iter_args,
+    cluster::migration::receipt::ASSUMED_SKEW_MS,
     topology::{GroupId, SlotSet},
 };
-
-/// Backups of 0.4.0 have no receipts. The importer's clock is taken to be this much ahead at most.
-const ASSUMED_SKEW_MS: u64 = 1000;
 
 /// A database and a key.
 type QualifiedKey = (u64, Vec<u8>);
@@ -34,10 +32,14 @@ type QualifiedKey = (u64, Vec<u8>);
 /// The keys that a source has migrated, and that the restores of its importers lack.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// The positions of their deletions, and the times of their receipts.
+    /// The positions of their deletions, also within a transaction, and the times of their receipts.
     deletions: AHashMap<QualifiedKey, (StreamPosition, u64)>,
     /// The slots from which it may have moved such keys before its oldest snapshot.
     pub(super) unchecked: SlotSet,
+    /// The time of that snapshot.
+    snapshot_ms: u64,
+    /// A flush has followed such a deletion, so the key cannot be kept.
+    is_flushed: bool,
 }
 
 impl KeptKeys {
@@ -58,12 +60,16 @@ impl KeptKeys {
         let is_deleted = |key: &&[u8]| {
             self.deletions
                 .get(&(write.db, key.to_vec()))
-                .is_none_or(|(at, _)| *at != write.position)
+                .is_none_or(|(at, _)| *at != own_position(write))
         };
         let keys = iter_args(write.request).skip(1).filter(is_deleted);
         let argv = Vec::from_iter([&b"DEL"[..]].into_iter().chain(keys));
         if argv.len() > 1 { encode(&argv) } else { Vec::new() }.into()
     }
+}
+
+fn own_position(write: &RecordedWrite<'_>) -> StreamPosition {
+    StreamPosition { index: write.index, ..write.position }
 }
 
 /// The restore of the other group of an open slot.
@@ -75,8 +81,8 @@ struct ReceiverRestore {
     is_owner: bool,
 }
 
-/// Finds the keys that each group of a plan must keep. Fails if no restore would have an importer's
-/// writes to the moved keys.
+/// Finds the keys that each group of a plan must keep. Fails if no restore would have a moved key,
+/// or its importer's writes.
 pub(super) fn keep_migrated_keys(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,
@@ -97,32 +103,74 @@ pub(super) fn keep_migrated_keys(
             let end_ms = view_of(group).map_or(0, GroupView::end_ms);
             Some((slot, ReceiverRestore { end_ms, has_slot, is_owner: owner.is_some() }))
         };
-        let receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
+        let mut receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
         if receivers.is_empty() {
             continue;
         }
+        // An importer's restore may end in a later migration of the slot.
+        for importer in views {
+            let slots = exports.iter().filter(|(_, group)| **group == importer.group);
+            let slots: SlotSet = slots.filter_map(|(slot, _)| SlotId::new(*slot)).collect();
+            if !slots.is_empty() {
+                let version = view.assignment.topology_version;
+                let closed = importer.closed_since(reader, catalog, &slots, version)?;
+                receivers.iter_mut().for_each(|(slot, it)| it.has_slot &= !closed.contains(*slot));
+            }
+        }
         part.kept = MoveScanner::read(reader, catalog, view, &receivers)?;
         part.kept.unchecked = part.kept.unchecked.without(&imports);
-        for ((_, key), (_, importer_ms)) in &part.kept.deletions {
-            let slot = SlotId::of(key);
-            if *importer_ms < receivers[&slot].end_ms {
-                return Err(BackupError::NotCovered(format!(
-                    "The importer of slot {} has given it up, unknown to its source. Choose another \
-                     time",
-                    slot.get()
-                )));
-            }
+        let is_outdated =
+            |((_, key), (_, importer_ms)): (&QualifiedKey, &(StreamPosition, u64))| {
+                *importer_ms < receivers[&SlotId::of(key)].end_ms
+            };
+        if part.kept.is_flushed
+            || part.kept.deletions.iter().any(is_outdated)
+            || lacks_earlier_keys(reader, catalog, view.group, &receivers, &mut part.kept)?
+        {
+            return Err(BackupError::NotCovered(format!(
+                "The backups disagree on the keys that group {} was migrating. Choose another time",
+                view.group
+            )));
         }
     }
     Ok(())
 }
 
+/// Whether a source would have to keep keys from before its timeline, as after a crash. Otherwise
+/// its earlier timelines show which slots are still unchecked.
+fn lacks_earlier_keys(
+    reader: BackupReader<'_>,
+    catalog: &BackupCatalog,
+    group: GroupId,
+    receivers: &BTreeMap<SlotId, ReceiverRestore>,
+    kept: &mut KeptKeys,
+) -> Result<bool, BackupError> {
+    let ranges = Vec::from_iter(catalog.of_group(Some(group)).flat_map(|it| catalog.ranges(it)));
+    let mut start_ms = kept.snapshot_ms;
+    while !kept.unchecked.is_empty()
+        && let Some(range) = ranges.iter().filter(|it| *it.end() < start_ms).max_by_key(|it| it.end())
+        // A snapshot alone shows no move.
+        && range.start() < range.end()
+    {
+        let mut unchecked = receivers.clone();
+        unchecked.retain(|slot, _| kept.unchecked.contains(*slot));
+        let view = GroupView::read(reader, catalog, group, RestoreTarget::Time(*range.end()))?;
+        let earlier = MoveScanner::read(reader, catalog, &view, &unchecked)?;
+        if !earlier.deletions.is_empty() {
+            return Ok(true);
+        }
+        (kept.unchecked, start_ms) = (earlier.unchecked, earlier.snapshot_ms);
+    }
+    Ok(false)
+}
+
 /// Reads the stream of a source, up to the target of its restore.
 struct MoveScanner<'a> {
     receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
-    /// The importer's time for each key that it is about to delete.
-    receipts: AHashMap<QualifiedKey, u64>,
-    /// Its own slots that are open, while the stream has no receipts.
+    /// The importer's time for each key that it moves, and the transaction that has deleted it.
+    /// That may delete the key several times, of which the last is the move.
+    receipts: AHashMap<QualifiedKey, (u64, Option<StreamPosition>)>,
+    /// Its own slots that are open, while the stream has no receipts, as in 0.4.0.
     open_without_receipts: SlotSet,
     group: GroupId,
     kept: KeptKeys,
@@ -170,7 +218,11 @@ impl<'a> MoveScanner<'a> {
             group,
             receipts: AHashMap::new(),
             open_without_receipts: SlotSet::default(),
-            kept: KeptKeys { deletions: AHashMap::new(), unchecked },
+            kept: KeptKeys {
+                unchecked,
+                snapshot_ms: chain.snapshot.name.unix_ms,
+                ..KeptKeys::default()
+            },
         };
         reader.progress.expect(chain.narrow(reader.store, target)?);
         let mut visit = |event: ReplayEvent<'_>| {
@@ -178,8 +230,10 @@ impl<'a> MoveScanner<'a> {
                 ReplayEvent::Slots(assignment) => scanner.add_assignment(assignment),
                 ReplayEvent::Write(write) => scanner.add_write(write),
                 ReplayEvent::Receipt(receipt) => {
-                    let keys = receipt.keys.iter().map(|key| (receipt.db, key.to_vec()));
-                    scanner.receipts.extend(keys.map(|key| (key, receipt.importer_ms)));
+                    let keys =
+                        receipt.keys.iter().filter(|it| receivers.contains_key(&SlotId::of(it)));
+                    let keys = keys.map(|key| (receipt.db, key.to_vec()));
+                    scanner.receipts.extend(keys.map(|key| (key, (receipt.importer_ms, None))));
                 }
                 _ => {}
             }
@@ -203,12 +257,15 @@ impl<'a> MoveScanner<'a> {
                 migrating.contains(slot) || *importer_ms >= receiver.end_ms && !returns
             });
         }
+        self.kept.is_flushed &= !self.kept.deletions.is_empty();
         let owned = owned.filter(|_| !has_receipts);
         self.open_without_receipts =
             owned.map(|owned| migrating.without(&migrating.without(owned))).unwrap_or_default();
     }
 
     fn add_write(&mut self, write: &RecordedWrite<'_>) {
+        let is_flush = write.has_name("FLUSHALL") || write.has_name("FLUSHDB");
+        self.kept.is_flushed |= is_flush && !self.kept.deletions.is_empty();
         for name in write.keys() {
             let slot = SlotId::of(name);
             let Some(receiver) = self.receivers.get(&slot) else { continue };
@@ -217,11 +274,15 @@ impl<'a> MoveScanner<'a> {
             if !write.has_name("DEL") {
                 continue;
             }
+            let receipt_ms = self.receipts.get_mut(&key).and_then(|(importer_ms, transaction)| {
+                (*transaction.get_or_insert(write.position) == write.position)
+                    .then_some(*importer_ms)
+            });
             let assumed_ms =
                 self.open_without_receipts.contains(slot).then(|| write.unix_ms + ASSUMED_SKEW_MS);
-            match self.receipts.remove(&key).or(assumed_ms) {
+            match receipt_ms.or(assumed_ms) {
                 Some(importer_ms) if importer_ms >= receiver.end_ms || !receiver.has_slot => {
-                    self.kept.deletions.insert(key, (write.position, importer_ms));
+                    self.kept.deletions.insert(key, (own_position(write), importer_ms));
                 }
                 // The importer then has the earlier keys too.
                 Some(_) if self.kept.unchecked.contains(slot) => {

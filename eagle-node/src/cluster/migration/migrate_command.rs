@@ -22,7 +22,7 @@ use eagle_shard::{
     slot::SlotId,
 };
 
-use super::{error::MigrateCommandError, receipt::MigrationReceipt};
+use super::error::MigrateCommandError;
 use crate::{
     client::{
         ConnectionPurpose, LoopbackListeners, TlsConnectFn,
@@ -98,8 +98,8 @@ impl<'a> MigrateOptions<'a> {
 }
 
 /// Sends keys of this database, which the client's command has locked. Returns false if none of
-/// them exists. Records the keys that have `moved`, even if others fail. If the backup needs a
-/// receipt for them, it passes that command to `propagate`.
+/// them exists. Records the keys that have `moved`, even if others fail. If a member may have got
+/// them, it also calls `on_moved` with them, and with whether that still responds.
 ///
 /// # Errors
 /// The error reply for the client.
@@ -109,7 +109,7 @@ pub(crate) fn migrate(
     tls_connect: TlsConnectFn,
     database: u16,
     args: Args<'_>,
-    (moved, propagate): (&MigratedKeys, &dyn Fn(Vec<u8>)),
+    (moved, on_moved): (&MigratedKeys, impl Fn(Vec<&[u8]>, bool)),
 ) -> Result<bool, MigrateCommandError> {
     let (options, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
     let mut dumped =
@@ -127,12 +127,8 @@ pub(crate) fn migrate(
     if !options.keeps_source {
         moved.get_or_init(|| restored.iter().copied().collect());
         let view = shared.cluster.view().filter(|_| config.cluster.is_enabled);
-        if is_member && !config.backup.url.is_empty() && !restored.is_empty() {
-            let importer_ms = rejection.is_ok().then(|| request_time(&mut target)).flatten();
-            let importer_ms = importer_ms.unwrap_or_else(unix_ms);
-            propagate(
-                MigrationReceipt { importer_ms, db: database.into(), keys: restored }.encode(),
-            );
+        if is_member && !restored.is_empty() {
+            on_moved(restored, rejection.is_ok());
         }
         if let (Err(_), Some(view)) = (&rejection, view) {
             // After an I/O error keys may be on both nodes, so writes to the slot are refused until
@@ -141,13 +137,6 @@ pub(crate) fn migrate(
         }
     }
     rejection.map_err(|error| MigrateCommandError::from_io(&error))?.map_or(Ok(true), Err)
-}
-
-/// The target's Unix milliseconds, if it responds and the user may ask.
-fn request_time(target: &mut ServerConnection) -> Option<u64> {
-    let RespValue::Array(parts) = target.call(&[b"TIME"]).ok()? else { return None };
-    let [RespValue::Bulk(seconds), RespValue::Bulk(micros)] = &parts[..] else { return None };
-    number::parse_u64(seconds)?.checked_mul(1000)?.checked_add(number::parse_u64(micros)? / 1000)
 }
 
 /// Dumps the keys that exist, over an in-process connection to core 0 that may use the keys which

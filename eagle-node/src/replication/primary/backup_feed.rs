@@ -13,7 +13,12 @@
 //!
 //! The backup is not a replica: it has no link, and nothing waits for it.
 
-use std::{collections::VecDeque, fs::File, sync::Arc, time::Instant};
+use std::{
+    collections::VecDeque,
+    fs::File,
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
 
 use super::{ReplicationSource, SavedBacklog, WrittenRdb};
 use crate::{
@@ -188,8 +193,9 @@ impl ReplicationSource {
         {
             self.end_backup(OVERFLOW_REASON);
         }
-        if self.backup.is_running || self.backup.awaits_cut {
-            self.backup.unix_ms = self.backup.unix_ms.max(unix_ms);
+        if (self.backup.is_running || self.backup.awaits_cut) && unix_ms > self.backup.unix_ms {
+            self.backup.unix_ms = unix_ms;
+            self.shared.backup_clock_ms.store(unix_ms, Ordering::Relaxed);
         }
         if self.backup.is_running && self.backup.view_version != self.shared.cluster.version() {
             self.feed_topology();

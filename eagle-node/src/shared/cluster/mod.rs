@@ -99,6 +99,8 @@ impl ClusterView {
 /// The Raft group as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
+    /// The ID of the cluster. A restored cluster has a new one.
+    pub cluster_id: u64,
     /// The current term.
     pub term: u64,
     /// The leader, if this node has heard from it recently and has applied all earlier decisions. A

@@ -114,19 +114,22 @@ fn a_node_with_slots_is_foreign_until_it_joins_the_cluster() {
     store.lines("verify", &[]);
 }
 
-/// Starts nodes that name each other in `cluster-join`. None may wait for another's start.
-fn start_nodes(dirs: &[Arc<TempDir>; 2], options: &str) -> [ServerProcess; 2] {
-    let ports @ [a, b] = [free_port(), free_port()];
+/// Starts one of two nodes that name each other in `cluster-join`.
+fn start_node(dir: &Arc<TempDir>, port: u16, [a, b]: [u16; 2], options: &str) -> ServerProcess {
     let line = format!(
         "--shards 2 --cluster-enabled yes --cluster-share-users yes --cluster-secret secret \
          --cluster-join 127.0.0.1:{a} 127.0.0.1:{b} --shutdown-timeout 60 {options}"
     );
     let args: Vec<&str> = line.split_whitespace().chain(LONG_TIMEOUT).collect();
-    let start = |node: usize| {
-        ServerProcess::start_at(&eagledb_path(), &dirs[node], ports[node], &[], &args)
-    };
+    ServerProcess::start_at(&eagledb_path(), dir, port, &[], &args).expect("it starts")
+}
+
+/// Starts both. None may wait for the other's start.
+fn start_nodes(dirs: &[Arc<TempDir>; 2], options: &str) -> [ServerProcess; 2] {
+    let ports = [free_port(), free_port()];
+    let start = |node: usize| start_node(&dirs[node], ports[node], ports, options);
     let nodes = thread::scope(|scope| {
-        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap().unwrap())
+        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap())
     });
     await_info(&nodes, "known_nodes:2");
     nodes
@@ -197,9 +200,19 @@ fn a_whole_cluster_is_restored_with_an_open_slot_and_its_users() {
 #[test]
 fn a_source_keeps_only_the_moved_keys_that_the_backup_of_its_importer_lacks() {
     // That backup ends after the first key. The source's has a later snapshot, and later writes.
+    assert_keeps_moved_keys(false);
+}
+
+#[test]
+fn a_source_that_has_crashed_is_restored_to_before_a_move_that_its_importer_lacks() {
+    // Its new timeline begins without the key.
+    assert_keeps_moved_keys(true);
+}
+
+fn assert_keeps_moved_keys(crashes: bool) {
     let store = TestStore::new();
-    let nodes =
-        form_cluster(&format!("--backup-url {} --enable-debug-command yes", store.url), "ok");
+    let options = format!("--backup-url {} --enable-debug-command yes", store.url);
+    let mut nodes = form_cluster(&options, "ok");
     let [source, target] = nodes.each_ref().map(ServerProcess::address);
     let migrate = |key: &str| format!("MIGRATE 127.0.0.1 {} {{b}}{key} 0 60000", target.port());
     run(source, "MSET {b}consumed 1 {b}moved 1 {b}deleted 1");
@@ -212,8 +225,16 @@ fn a_source_keeps_only_the_moved_keys_that_the_backup_of_its_importer_lacks() {
     let early = new_dir();
     copy_dir(&store.folder(), early.path());
     run(source, &format!("{}; DEL {{b}}deleted", migrate("moved")));
-    take_snapshot(source);
-    run(source, "SET f later");
+    if crashes {
+        await_upload(source);
+        let [first, second] = nodes;
+        let ports = [source.port(), target.port()];
+        nodes = [start_node(&stop(first, "KILL"), ports[0], ports, &options), second];
+        await_state(source, "ok");
+    } else {
+        take_snapshot(source);
+        run(source, "SET f later");
+    }
     drop(nodes.map(|node| stop(node, "TERM")));
     let found = store.lines("find", &["RESTORE"]);
     let importer = found[0].split('/').next().expect("a group");
@@ -224,7 +245,7 @@ fn a_source_keeps_only_the_moved_keys_that_the_backup_of_its_importer_lacks() {
     store.lines("restore", &["--into", &live.address().to_string()]);
     let has_key = |key: &str| call(live.address(), &format!("EXISTS {key}")) == "Integer(1)";
     let existing = ["{b}moved", "f", "{b}consumed", "{b}deleted"].map(has_key);
-    assert_eq!(existing, [true, true, false, false]);
+    assert_eq!(existing, [true, !crashes, false, crashes]);
 }
 
 #[test]

@@ -38,6 +38,7 @@ struct ClusterHistory {
     records: [Vec<Record>; 3],
     /// Those of 0.4.0 have none, and need clocks that agree within a second.
     has_receipts: bool,
+    cluster_id: u64,
 }
 
 impl ClusterHistory {
@@ -52,6 +53,7 @@ impl ClusterHistory {
             version: 0,
             records: Default::default(),
             has_receipts: skew_ms_max > 1000 || rng.bool(),
+            cluster_id: 1,
             rng,
         };
         history.publish(None);
@@ -66,6 +68,30 @@ impl ClusterHistory {
             history.migrate(index);
         }
         history
+    }
+
+    /// The first slot has its keys, and is open from the first group to the second. Clocks agree.
+    fn with_open_slot() -> Self {
+        let mut history = Self::generate(0);
+        (history.records, history.skews_ms) = Default::default();
+        (history.settled_groups, history.owners, history.has_receipts) = (3, [0, 0], true);
+        history.now_ms = START_MS;
+        history.publish(None);
+        SLOTS
+            .iter()
+            .flat_map(|slot| slot.1)
+            .for_each(|key| history.write(0, &format!("SET {key} 1")));
+        history.now_ms = FIRST_MIGRATION_MS;
+        history.publish(Some((SLOTS[0].0, 1)));
+        history
+    }
+
+    /// Checks the latest restore. The backup of one group ends at this time, and the others now.
+    fn assert_keeps_keys(&self, group: usize, end_ms: u64) {
+        let mut ends_ms = [self.now_ms + 1; 3];
+        ends_ms[group] = end_ms;
+        let (dir, printed) = self.upload(ends_ms).restore_dir(&[]);
+        check_restore(dir.path(), &printed);
     }
 
     /// Moves one of `SLOTS`, atomically or key by key.
@@ -95,6 +121,11 @@ impl ClusterHistory {
     }
 
     fn move_key(&mut self, key: &str, source: usize, importer: usize) {
+        self.send_key(key, source, importer);
+        self.write(source, &format!("DEL {key}"));
+    }
+
+    fn send_key(&mut self, key: &str, source: usize, importer: usize) {
         self.write(importer, &format!("RESTORE {key} 0 value"));
         let importer_ms = (self.now_ms + self.skews_ms[importer]).to_string();
         let fields = encode(&[importer_ms.as_bytes(), b"0", key.as_bytes()]);
@@ -102,7 +133,6 @@ impl ClusterHistory {
         if self.has_receipts {
             self.append(source, COMMANDS_RECORD, receipt);
         }
-        self.write(source, &format!("DEL {key}"));
     }
 
     /// The groups learn of a new topology in any order. It may have an open slot, with an importer.
@@ -121,6 +151,7 @@ impl ClusterHistory {
             "importers": Map::from_iter(importers),
             "topology_version": self.version,
             "has_receipts": self.has_receipts,
+            "cluster_id": self.cluster_id,
         });
         let mut groups = [0, 1, 2];
         self.rng.shuffle(&mut groups);
@@ -203,6 +234,8 @@ impl RestoredGroup {
             let lines: Vec<&str> = request.lines().collect();
             if lines[2] == "DEL" {
                 keys.remove(lines[4]);
+            } else if lines[2] == "FLUSHALL" {
+                keys.clear();
             } else {
                 keys.insert(lines[4].to_owned());
             }
@@ -257,7 +290,7 @@ fn a_restore_during_migrations_has_each_slot_and_key() {
         let context = format!("EAGLE_SEED={seed}\n{printed}");
         // Only if a slot can go and return within the skew of the clocks.
         let has_large_skew = history.skews_ms.iter().any(|ms| *ms > 300);
-        let is_refused = has_time && has_large_skew && printed.contains("has given it up");
+        let is_refused = has_time && has_large_skew && printed.contains("backups disagree");
         assert_eq!(code, i32::from(is_refused), "{context}");
         let is_open = !is_refused && check_restore(dir.path(), &context);
         let events = [is_open, printed.contains("are left out"), printed.contains("are included")];
@@ -268,18 +301,55 @@ fn a_restore_during_migrations_has_each_slot_and_key() {
 }
 
 #[test]
-fn a_group_from_before_a_restore_gets_no_open_slot() {
+fn a_group_from_before_a_restore_gets_no_slot() {
     // The third group owns the slot in a higher version, which the restored cluster has abandoned.
-    let mut history = ClusterHistory::generate(0);
-    (history.settled_groups, history.owners, history.version) = (2, [2, 0], 100);
-    history.publish(None);
-    let abandoned = std::mem::take(&mut history.records)[2].clone();
-    (history.owners, history.version) = ([0, 0], 0);
-    history.publish(Some((SLOTS[0].0, 1)));
-    history.write(0, "SET {b}new 1");
-    history.records[2] = abandoned;
-    let ends_ms = [90_000, 90_000, 80_000].map(|ms| START_MS + ms);
-    let (dir, _) = history.upload(ends_ms).restore_dir(&[]);
-    let source = RestoredGroup::read(&dir.path().join("0"));
-    assert!(source.has_slot("owned", SLOTS[0].0) && source.keys.contains("{b}new"), "{source:?}");
+    // It has stopped, in a release without cluster IDs, or it keeps uploading.
+    for (cluster_ids, end_ms) in [([0, 0], 80_000), ([1, 2], 95_000)] {
+        let mut history = ClusterHistory::generate(0);
+        (history.settled_groups, history.owners, history.version) = (2, [2, 0], 100);
+        history.cluster_id = cluster_ids[0];
+        history.publish(None);
+        let abandoned = std::mem::take(&mut history.records)[2].clone();
+        (history.owners, history.version, history.cluster_id) = ([0, 0], 0, cluster_ids[1]);
+        history.publish(Some((SLOTS[0].0, 1)));
+        history.write(0, "SET {b}new 1");
+        history.records[2] = abandoned;
+        let ends_ms = [90_000, 90_000, end_ms].map(|ms| START_MS + ms);
+        let (dir, _) = history.upload(ends_ms).restore_dir(&[]);
+        let source = RestoredGroup::read(&dir.path().join("0"));
+        let has_slot = source.has_slot("owned", SLOTS[0].0);
+        assert!(has_slot && source.keys.contains("{b}new"), "{source:?}");
+    }
+}
+
+#[test]
+fn a_moved_key_survives_other_deletions_on_its_source() {
+    // The importer's backup ends before the move. A transaction has also deleted the key before
+    // the move, or a flush follows it.
+    let key = SLOTS[0].1[0];
+    for lines in ["MULTI; DEL {b}0; SET {b}0 2; DEL {b}0; EXEC", "DEL {b}0; FLUSHALL"] {
+        let mut history = ClusterHistory::with_open_slot();
+        let end_ms = history.now_ms + 1;
+        history.send_key(key, 0, 1);
+        let requests =
+            lines.split("; ").map(|line| Vec::from_iter(line.split(' ').map(str::as_bytes)));
+        history.append(0, COMMANDS_RECORD, requests.flat_map(|argv| encode(&argv)).collect());
+        history.assert_keeps_keys(1, end_ms);
+    }
+}
+
+#[test]
+fn a_later_migration_of_the_slot_is_no_receipt() {
+    // The source's backup ends in the first. The slot returns atomically, and is opened again.
+    let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+    history.move_key(keys[0], 0, 1);
+    let end_ms = history.now_ms + 1;
+    history.move_key(keys[1], 0, 1);
+    for owner in [1, 0] {
+        history.owners[0] = owner;
+        history.publish(None);
+    }
+    keys.iter().for_each(|key| history.write(1, &format!("DEL {key}")));
+    history.publish(Some((slot, 1)));
+    history.assert_keeps_keys(0, end_ms);
 }
