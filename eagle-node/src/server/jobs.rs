@@ -59,6 +59,15 @@ pub(crate) struct JobContext {
 }
 
 impl JobContext {
+    /// Adds the receipt of a `MIGRATE` to the replication stream, if the backup needs one.
+    fn add_receipt(&self, db: u16, keys: Vec<&[u8]>, responds: bool) {
+        if let Some(migrator) = &self.migrator
+            && let Some(ping) = migrator.request_receipt(db.into(), keys, responds)
+        {
+            self.replicas.send(ReplEvent::Receipt(ping, unix_ms()));
+        }
+    }
+
     pub(crate) fn new(
         loopback: Arc<LoopbackListeners>,
         replica_controller: ReplicaController,
@@ -175,16 +184,11 @@ fn run_blocking_job(
             (Some(group), Some(request)) => group.fail_over(request)?,
             _ => context.replica_controller.fail_over(request.clone(), *is_deferred)?,
         },
-        JobTask::Migrate { args: argv, database, migrated } => {
-            let (loopback, args) = (&context.loopback, argv.as_args());
-            let on_moved = |keys: Vec<&[u8]>, responds| {
-                if let Some(migrator) = &context.migrator
-                    && let Some(ping) = migrator.request_receipt(database.0.into(), keys, responds)
-                {
-                    context.replicas.send(ReplEvent::Receipt(ping, unix_ms()));
-                }
-            };
-            let results = (migrated, on_moved);
+        JobTask::Migrate { args, database, migrated } => {
+            let on_moved =
+                |keys: Vec<&[u8]>, responds| context.add_receipt(database.0, keys, responds);
+            let (loopback, args, results) =
+                (&context.loopback, args.as_args(), (migrated, on_moved));
             let has_keys =
                 migrate(loopback, shared, tls_proxy::connect, database.0, args, results)?;
             return Ok(i64::from(has_keys));

@@ -32,7 +32,7 @@ type QualifiedKey = (u64, Vec<u8>);
 /// The keys that a source has migrated, and that the restores of its importers lack.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// The positions of their deletions, also within a transaction, and the times of their receipts.
+    /// The exact positions of their deletions, and the times of their receipts.
     deletions: AHashMap<QualifiedKey, (StreamPosition, u64)>,
     /// The slots from which it may have moved such keys before its oldest snapshot.
     pub(super) unchecked: SlotSet,
@@ -146,9 +146,11 @@ fn lacks_earlier_keys(
     kept: &mut KeptKeys,
 ) -> Result<bool, BackupError> {
     let ranges = Vec::from_iter(catalog.of_group(Some(group)).flat_map(|it| catalog.ranges(it)));
+    let last_before =
+        |unix_ms| ranges.iter().filter(|it| *it.end() < unix_ms).max_by_key(|it| it.end());
     let mut start_ms = kept.snapshot_ms;
     while !kept.unchecked.is_empty()
-        && let Some(range) = ranges.iter().filter(|it| *it.end() < start_ms).max_by_key(|it| it.end())
+        && let Some(range) = last_before(start_ms)
         // A snapshot alone shows no move.
         && range.start() < range.end()
     {
