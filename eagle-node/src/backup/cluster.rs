@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     cluster::restored::RestoredSlots,
+    shared::replication::backup::BackupPoint,
     topology::{GroupId, SlotSet, Topology},
 };
 
@@ -41,7 +42,7 @@ pub(super) struct SlotAssignment {
     importers: Option<BTreeMap<u16, GroupId>>,
     #[serde(default)]
     topology_version: u64,
-    /// The stream has a receipt for each `MIGRATE`, as it does since 0.5.0.
+    /// There is a stream with a receipt for each `MIGRATE`. That of 0.4.0 has none.
     #[serde(default)]
     has_receipts: bool,
     /// A restore changes it. It is 0 before 0.5.0.
@@ -50,7 +51,7 @@ pub(super) struct SlotAssignment {
 }
 
 impl SlotAssignment {
-    pub(super) fn new(topology: &Topology, cluster_id: u64) -> Self {
+    pub(super) fn new(topology: &Topology, cluster_id: u64, has_receipts: bool) -> Self {
         let owners = topology.groups().map(|group| (group.id, topology.slots_of(group.primary)));
         let importers = topology.key_migrations().filter_map(|(slot, migration)| {
             let node = migration.importing.map(|(node, _)| node).or(migration.migrating_to)?;
@@ -61,7 +62,7 @@ impl SlotAssignment {
             topology_version: topology.version(),
             owners: owners.filter(|(_, slots)| !slots.is_empty()).collect(),
             migrating: topology.key_migrations().map(|(slot, _)| slot).collect(),
-            has_receipts: true,
+            has_receipts,
             cluster_id,
         }
     }
@@ -84,6 +85,8 @@ impl SlotAssignment {
 struct GroupView {
     group: GroupId,
     target: RestoreTarget,
+    /// When the restored timeline began.
+    timeline_ms: u64,
     unix_ms: u64,
     assignment: SlotAssignment,
 }
@@ -97,16 +100,17 @@ impl GroupView {
     ) -> Result<Self, BackupError> {
         let (chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
         let unix_ms = if let RestoreTarget::Time(at) = target { at } else { chain.until_ms };
+        let timeline_ms = chain.timeline.start_ms;
         read_assignments(reader, chain, target, &mut |last| {
             found = Some(last);
             false
         })?;
         let missing =
             || BackupError::NotCovered(format!("The backup lacks the slots of group {group}"));
-        Ok(Self { group, target, unix_ms, assignment: found.ok_or_else(missing)? })
+        Ok(Self { group, target, timeline_ms, unix_ms, assignment: found.ok_or_else(missing)? })
     }
 
-    /// Those of these slots that it has stopped importing at some time after a topology version.
+    /// Those of these slots that it may have stopped importing at some time after a topology version.
     fn closed_since(
         &self,
         reader: BackupReader<'_>,
@@ -115,10 +119,11 @@ impl GroupView {
         version: u64,
     ) -> Result<SlotSet, BackupError> {
         let mut closed = SlotSet::default();
-        if self.assignment.topology_version > version {
+        let mut is_later = self.assignment.topology_version > version;
+        if is_later {
             let chain = catalog.chains_for(Some(self.group), self.target)?.pop().expect("a chain");
             read_assignments(reader, chain, self.target, &mut |assignment| {
-                let is_later = assignment.topology_version > version
+                is_later = assignment.topology_version > version
                     && assignment.cluster_id == self.assignment.cluster_id;
                 if is_later {
                     closed = closed.with(&slots.without(&assignment.imports_of(self.group)));
@@ -126,7 +131,8 @@ impl GroupView {
                 is_later && closed != *slots
             })?;
         }
-        Ok(closed)
+        // Its timeline may not reach back to that version.
+        Ok(if is_later { slots.clone() } else { closed })
     }
 
     /// The time that includes its last write to these slots before it learns that it owns them.
@@ -180,9 +186,10 @@ impl GroupView {
         ))
     }
 
-    /// The first time that its restore lacks.
-    fn end_ms(&self) -> u64 {
-        if let RestoreTarget::Time(unix_ms) = self.target { unix_ms } else { self.unix_ms }
+    /// The first point that its restore lacks.
+    fn end(&self) -> BackupPoint {
+        let unix_ms = if let RestoreTarget::Time(at) = self.target { at } else { self.unix_ms };
+        BackupPoint { timeline_ms: self.timeline_ms, unix_ms }
     }
 
     fn slots_of(&self, group: GroupId) -> SlotSet {
@@ -271,7 +278,7 @@ pub(crate) fn plan_cluster(
     let is_fatal =
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
-    remove_abandoned_groups(&mut views);
+    remove_abandoned_groups(catalog, &mut views);
     backdate_replaced_groups(&mut views);
     complete_imports(reader, catalog, &mut views)?;
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
@@ -285,16 +292,23 @@ pub(crate) fn plan_cluster(
     let plan = assign_slots(&views).and_then(|mut plan| {
         open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan).map(|()| plan)
     });
-    match (plan, target, ends.min()) {
-        (Err(error @ BackupError::NotCovered(_)), RestoreTarget::Latest, Some(common_ms)) => {
+    let is_unsafe = |plan: &[GroupRestore]| plan.iter().any(|part| part.kept.may_lack_keys);
+    match (&plan, target, ends.min()) {
+        (Ok(plan), ..) if !is_unsafe(plan) => {}
+        (Ok(_) | Err(BackupError::NotCovered(_)), RestoreTarget::Latest, Some(common_ms)) => {
             // By the clock of a source, a migration may have ended before its importer's backup.
             let times = [0, 1, 2, 4, 8, 16, 32].map(|s| common_ms.saturating_sub(1000 * s));
             let mut plans =
                 times.into_iter().map(|at| plan_cluster(reader, catalog, RestoreTarget::Time(at)));
-            plans.find(|it| !matches!(it, Err(BackupError::NotCovered(_)))).unwrap_or(Err(error))
+            return plans.find(|it| !matches!(it, Err(BackupError::NotCovered(_)))).unwrap_or(plan);
         }
-        (plan, ..) => plan,
+        (Ok(_), ..) => {
+            let reason = "The backups may lack keys that were migrating. Choose another time";
+            return Err(BackupError::NotCovered(reason.to_owned()));
+        }
+        (Err(_), ..) => {}
     }
+    plan
 }
 
 /// Says how a part of [`plan_cluster`] differs from what was requested.
@@ -336,21 +350,19 @@ fn changed_time_warning(
 }
 
 /// A group that a restore has left out may keep uploading. It is abandoned once a group that it
-/// knows belongs to another cluster, which is complete without it.
-fn remove_abandoned_groups(views: &mut Vec<GroupView>) {
-    let is_complete = |view: &&GroupView| {
-        let SlotAssignment { owners, cluster_id, .. } = &view.assignment;
-        let members = views.iter().filter(|it| it.assignment.cluster_id == *cluster_id);
-        *cluster_id != 0
-            && members.filter(|it| owners.contains_key(&it.group)).count() == owners.len()
-    };
-    let complete = Vec::from_iter(views.iter().filter(is_complete));
+/// knows belongs to another cluster, which has given its slots to others.
+fn remove_abandoned_groups(catalog: &BackupCatalog, views: &mut Vec<GroupView>) {
     let is_abandoned = |view: &&GroupView| {
-        complete.iter().any(|it| {
-            it.assignment.cluster_id != view.assignment.cluster_id
-                && it.assignment.owners.contains_key(&it.group)
-                && view.assignment.has_member(it.group)
-                && !it.assignment.has_member(view.group)
+        let start_ms = catalog.of_group(Some(view.group)).map(|it| it.id.start_ms).min();
+        views.iter().any(|other| {
+            let SlotAssignment { cluster_id, .. } = other.assignment;
+            // A backup that has ended before the two met has another ID too.
+            cluster_id != 0
+                && cluster_id != view.assignment.cluster_id
+                && Some(other.unix_ms) > start_ms
+                && view.assignment.has_member(other.group)
+                && !other.assignment.has_member(view.group)
+                && view.slots_of(view.group).without(&other.assigned_slots()).is_empty()
         })
     };
     let abandoned = Vec::from_iter(views.iter().filter(is_abandoned).map(|view| view.group));
@@ -547,7 +559,7 @@ mod tests {
             let owned =
                 if topology_version == 1 { ["3299-3300", "3301"] } else { ["3299", "3300-3301"] };
             let owners = ids.into_iter().zip(owned.map(|it| it.parse().unwrap())).collect();
-            let empty = SlotAssignment::new(&Topology::default(), 0);
+            let empty = SlotAssignment::new(&Topology::default(), 0, true);
             let assignment = SlotAssignment { owners, topology_version, ..empty };
             (RecordKind::Slots, unix_ms, serde_json::to_vec(&assignment).unwrap())
         };
@@ -593,7 +605,13 @@ mod tests {
     }
 
     fn latest_view(number: u8, unix_ms: u64, assignment: SlotAssignment) -> GroupView {
-        GroupView { group: group_id(number), target: RestoreTarget::Latest, unix_ms, assignment }
+        GroupView {
+            group: group_id(number),
+            target: RestoreTarget::Latest,
+            timeline_ms: 0,
+            unix_ms,
+            assignment,
+        }
     }
 
     #[test]
@@ -637,8 +655,14 @@ mod tests {
         let view = |group: usize, unix_ms, slots: [&str; 2]| {
             let owners = ids.into_iter().zip(slots.map(|it| it.parse().unwrap())).collect();
             let assignment =
-                SlotAssignment { owners, ..SlotAssignment::new(&Topology::default(), 0) };
-            GroupView { group: ids[group], target: RestoreTarget::Latest, unix_ms, assignment }
+                SlotAssignment { owners, ..SlotAssignment::new(&Topology::default(), 0, true) };
+            GroupView {
+                group: ids[group],
+                target: RestoreTarget::Latest,
+                timeline_ms: 0,
+                unix_ms,
+                assignment,
+            }
         };
         for (first, other_ms, is_possible) in
             [(1, 9, true), (1, 5, true), (0, 9, true), (0, 5, false)]

@@ -285,7 +285,20 @@ impl BackupRecorder {
     fn open_timeline(&mut self, progress: TimelineProgress, at: ReplPosition) {
         let (shared, spool) = (self.shared.clone(), self.spool.clone());
         let has_stream = self.config.backup.interval_s > 0;
-        self.timeline = Some(TimelineWriter::new(shared, spool, progress, at.into(), has_stream));
+        self.set_timeline(Some(TimelineWriter::new(
+            shared,
+            spool,
+            progress,
+            at.into(),
+            has_stream,
+        )));
+    }
+
+    /// Returns the previous one.
+    fn set_timeline(&mut self, timeline: Option<TimelineWriter>) -> Option<TimelineWriter> {
+        let start_ms = timeline.as_ref().map_or(0, |timeline| timeline.progress.id.start_ms);
+        self.shared.backup_clock.timeline_ms.store(start_ms, Ordering::Relaxed);
+        std::mem::replace(&mut self.timeline, timeline)
     }
 
     /// The current time, or 0 without a lease: another primary may be accepting writes by now.
@@ -344,7 +357,7 @@ impl BackupRecorder {
                     );
                     timeline.seal()?;
                 }
-                self.timeline = None;
+                self.set_timeline(None);
                 if reason == OVERFLOW_REASON {
                     self.back_off(format!("The timeline has ended: {reason}"));
                 }
@@ -491,6 +504,7 @@ impl BackupRecorder {
             id.first_snapshot()
         };
         self.snapshot = SnapshotStage::Writing(name);
+        self.shared.backup_clock.snapshots.fetch_add(1, Ordering::Relaxed);
         self.spool.begin_snapshot(name)
     }
 
@@ -562,7 +576,7 @@ impl BackupRecorder {
     /// Ends the timeline without the feed's remaining items.
     fn drop_timeline(&mut self) {
         drop(self.request(FeedRequest::Stop));
-        if let Some(timeline) = self.timeline.take() {
+        if let Some(timeline) = self.set_timeline(None) {
             timeline.abort();
         }
     }

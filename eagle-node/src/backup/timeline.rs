@@ -149,7 +149,8 @@ impl TimelineWriter {
             return Ok(());
         }
         let cluster_id = self.shared.cluster.view().map_or(0, |view| view.raft.cluster_id);
-        let slots = serde_json::to_vec(&SlotAssignment::new(topology, cluster_id))?;
+        let slots =
+            serde_json::to_vec(&SlotAssignment::new(topology, cluster_id, self.has_stream))?;
         if slots != self.slots {
             self.append(RecordKind::Slots, 0, &slots)?;
             self.slots = slots;

@@ -29,12 +29,8 @@ use crate::{
         offload::OffloadJob,
     },
     datadir::{functions, index_definitions},
-    import::files::unix_ms,
     os::{ring_mesh::CoreWaker, threads::spawn_named},
-    replication::{
-        primary::{ReplEvent, ReplSender},
-        replica::{ReplicaController, role_file::record_rewritten_role},
-    },
+    replication::replica::{ReplicaController, role_file::record_rewritten_role},
     runtime::core_loop::jobs::{JobResult, SubmittedJob},
     shared::SharedState,
     topology::TopologyEntry,
@@ -53,30 +49,18 @@ pub(crate) struct JobContext {
     pub(crate) cluster: Option<Arc<ClusterHandle>>,
     /// Migrates slots, in a cluster.
     pub(crate) migrator: Option<Arc<SlotMigrator>>,
-    replicas: ReplSender,
     /// Runs offloaded commands: expensive ones that a core hands to a worker thread.
     offload_pool: Arc<OffloadPool>,
 }
 
 impl JobContext {
-    /// Adds the receipt of a `MIGRATE` to the replication stream, if the backup needs one.
-    fn add_receipt(&self, db: u16, keys: Vec<&[u8]>, responds: bool) {
-        if let Some(migrator) = &self.migrator
-            && let Some(ping) = migrator.request_receipt(db.into(), keys, responds)
-        {
-            self.replicas.send(ReplEvent::Receipt(ping, unix_ms()));
-        }
-    }
-
     pub(crate) fn new(
         loopback: Arc<LoopbackListeners>,
         replica_controller: ReplicaController,
         cluster: Option<Arc<ClusterHandle>>,
         migrator: Option<Arc<SlotMigrator>>,
-        replicas: ReplSender,
     ) -> Self {
         Self {
-            replicas,
             loopback,
             replica_controller: Arc::new(replica_controller),
             cluster,
@@ -185,10 +169,8 @@ fn run_blocking_job(
             _ => context.replica_controller.fail_over(request.clone(), *is_deferred)?,
         },
         JobTask::Migrate { args, database, migrated } => {
-            let on_moved =
-                |keys: Vec<&[u8]>, responds| context.add_receipt(database.0, keys, responds);
-            let (loopback, args, results) =
-                (&context.loopback, args.as_args(), (migrated, on_moved));
+            let (loopback, args) = (&context.loopback, args.as_args());
+            let results = (migrated, context.migrator.as_deref());
             let has_keys =
                 migrate(loopback, shared, tls_proxy::connect, database.0, args, results)?;
             return Ok(i64::from(has_keys));

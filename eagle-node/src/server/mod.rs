@@ -243,8 +243,7 @@ fn start_services(
         resume_file,
     )?;
     let migrator = start::start_migrator(&loopback, shared, &replicas, cluster.as_ref())?;
-    let jobs = JobContext::new(loopback, replica_controller, cluster, migrator, replicas.clone());
-    Ok((replicas, snapshots, jobs))
+    Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, cluster, migrator)))
 }
 
 impl ServerNode {

@@ -563,11 +563,15 @@ pub(super) fn start_migrator(
     let Some(cluster) = cluster.filter(|_| has_slots).cloned() else { return Ok(None) };
     let propose = Box::new(move |entry| cluster.submit_change(ClusterChange::Propose(entry)));
     let (loopback, shared) = (loopback.clone(), shared.clone());
+    let sender = repl_sender.clone();
+    let propagate = Box::new(move |ping| {
+        sender.send(primary::ReplEvent::Receipt(ping, crate::import::files::unix_ms()))
+    });
     SlotMigrator::start(
         loopback,
         shared,
         tls_proxy::connect,
-        relay_to(repl_sender),
+        (relay_to(repl_sender), propagate),
         propose,
         snapshot::lower_thread_priority,
     )

@@ -43,8 +43,11 @@ use self::{
     cluster::pool_positions,
     holds::sliced_writes::SlicedWrites,
     replication::{
-        backup::BackupStatus, data_set::DataSetState, key_journal::KeyJournal,
-        primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
+        backup::{BackupClock, BackupStatus},
+        data_set::DataSetState,
+        key_journal::KeyJournal,
+        primary_link::PrimaryLinkState,
+        replicas::ReplicaRegistry,
         replication_id::SharedReplicationId,
     },
 };
@@ -207,8 +210,7 @@ pub struct SharedState {
     pub replicas: ReplicaRegistry,
     /// The status of the backup to `backup-url`.
     pub backup: RcuCell<BackupStatus>,
-    /// The time that the backup gives to writes at least, even if the clock is set back.
-    pub(crate) backup_clock_ms: AtomicU64,
+    pub(crate) backup_clock: BackupClock,
     /// Which data set the node has.
     pub data_set: DataSetState,
     /// The cores with pub/sub subscribers.
@@ -391,7 +393,7 @@ impl SharedState {
             snapshots: SnapshotState::default(),
             replicas: ReplicaRegistry::default(),
             backup: RcuCell::new(BackupStatus::default()),
-            backup_clock_ms: AtomicU64::new(0),
+            backup_clock: BackupClock::default(),
             data_set: DataSetState::default(),
             subscribers: SubscriberCounts::default(),
             wildcard_subscribers: SubscriberCounts::default(),

@@ -2,7 +2,7 @@
 //!
 //! A `MIGRATE` is a write in the importer's stream, and then a `DEL` in the source's. The two
 //! streams are restored to unrelated points. **The `DEL` applies only if the importer's restore
-//! reaches the point in its [receipt](crate::cluster::migration::receipt).** Both are times of the
+//! reaches the point in its [receipt](crate::cluster::migration::receipt).** Both are of the
 //! importer, so no two clocks are compared. The restored nodes repair keys that both have.
 
 use std::{borrow::Cow, collections::BTreeMap, slice};
@@ -22,7 +22,8 @@ use crate::{
         store::SegmentSpan,
     },
     client::request_parser::iter_args,
-    cluster::migration::receipt::ASSUMED_SKEW_MS,
+    cluster::migration::receipt::{ASSUMED_SKEW_MS, MigrationReceipt},
+    shared::replication::backup::BackupPoint,
     topology::{GroupId, SlotSet},
 };
 
@@ -32,12 +33,12 @@ type QualifiedKey = (u64, Vec<u8>);
 /// The keys that a source has migrated, and that the restores of its importers lack.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// The exact positions of their deletions, and the times of their receipts.
-    deletions: AHashMap<QualifiedKey, (StreamPosition, u64)>,
+    /// The exact positions of their deletions, and the points of their receipts.
+    deletions: AHashMap<QualifiedKey, (StreamPosition, BackupPoint)>,
     /// The slots from which it may have moved such keys before its oldest snapshot.
     pub(super) unchecked: SlotSet,
-    /// The time of that snapshot.
-    snapshot_ms: u64,
+    /// There are some, although a receipt would show that the importer has those keys.
+    pub(super) may_lack_keys: bool,
     /// A flush has followed such a deletion, so the key cannot be kept.
     is_flushed: bool,
 }
@@ -75,7 +76,7 @@ fn own_position(write: &RecordedWrite<'_>) -> StreamPosition {
 /// The restore of the other group of an open slot.
 #[derive(Clone, Copy, Debug)]
 struct ReceiverRestore {
-    end_ms: u64,
+    end: BackupPoint,
     /// Otherwise it has no keys of the slot.
     has_slot: bool,
     is_owner: bool,
@@ -100,8 +101,8 @@ pub(super) fn keep_migrated_keys(
             let owner = shares.iter().find(|it| imports.contains(slot) && it.owned.contains(slot));
             let group = *exports.get(&slot.get()).or(owner.map(|it| &it.group))?;
             let has_slot = shares.iter().any(|it| it.group == group && it.importing.contains(slot));
-            let end_ms = view_of(group).map_or(0, GroupView::end_ms);
-            Some((slot, ReceiverRestore { end_ms, has_slot, is_owner: owner.is_some() }))
+            let end = view_of(group).map(GroupView::end).unwrap_or_default();
+            Some((slot, ReceiverRestore { end, has_slot, is_owner: owner.is_some() }))
         };
         let mut receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
         if receivers.is_empty() {
@@ -119,13 +120,11 @@ pub(super) fn keep_migrated_keys(
         }
         part.kept = MoveScanner::read(reader, catalog, view, &receivers)?;
         part.kept.unchecked = part.kept.unchecked.without(&imports);
-        let is_outdated =
-            |((_, key), (_, importer_ms)): (&QualifiedKey, &(StreamPosition, u64))| {
-                *importer_ms < receivers[&SlotId::of(key)].end_ms
-            };
+        part.kept.may_lack_keys = view.assignment.has_receipts && !part.kept.unchecked.is_empty();
+        let mut deletions = part.kept.deletions.iter();
         if part.kept.is_flushed
-            || part.kept.deletions.iter().any(is_outdated)
-            || lacks_earlier_keys(reader, catalog, view.group, &receivers, &mut part.kept)?
+            || deletions
+                .any(|((_, key), (_, point))| point.precedes(receivers[&SlotId::of(key)].end))
         {
             return Err(BackupError::NotCovered(format!(
                 "The backups disagree on the keys that group {} was migrating. Choose another time",
@@ -136,42 +135,12 @@ pub(super) fn keep_migrated_keys(
     Ok(())
 }
 
-/// Whether a source would have to keep keys from before its timeline, as after a crash. Otherwise
-/// its earlier timelines show which slots are still unchecked.
-fn lacks_earlier_keys(
-    reader: BackupReader<'_>,
-    catalog: &BackupCatalog,
-    group: GroupId,
-    receivers: &BTreeMap<SlotId, ReceiverRestore>,
-    kept: &mut KeptKeys,
-) -> Result<bool, BackupError> {
-    let ranges = Vec::from_iter(catalog.of_group(Some(group)).flat_map(|it| catalog.ranges(it)));
-    let last_before =
-        |unix_ms| ranges.iter().filter(|it| *it.end() < unix_ms).max_by_key(|it| it.end());
-    let mut start_ms = kept.snapshot_ms;
-    while !kept.unchecked.is_empty()
-        && let Some(range) = last_before(start_ms)
-        // A snapshot alone shows no move.
-        && range.start() < range.end()
-    {
-        let mut unchecked = receivers.clone();
-        unchecked.retain(|slot, _| kept.unchecked.contains(*slot));
-        let view = GroupView::read(reader, catalog, group, RestoreTarget::Time(*range.end()))?;
-        let earlier = MoveScanner::read(reader, catalog, &view, &unchecked)?;
-        if !earlier.deletions.is_empty() {
-            return Ok(true);
-        }
-        (kept.unchecked, start_ms) = (earlier.unchecked, earlier.snapshot_ms);
-    }
-    Ok(false)
-}
-
 /// Reads the stream of a source, up to the target of its restore.
 struct MoveScanner<'a> {
     receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
-    /// The importer's time for each key that it moves, and the transaction that has deleted it.
+    /// The importer's point for each key that it moves, and the transaction that has deleted it.
     /// That may delete the key several times, of which the last is the move.
-    receipts: AHashMap<QualifiedKey, (u64, Option<StreamPosition>)>,
+    receipts: AHashMap<QualifiedKey, (BackupPoint, Option<StreamPosition>)>,
     /// Its own slots that are open, while the stream has no receipts, as in 0.4.0.
     open_without_receipts: SlotSet,
     group: GroupId,
@@ -220,23 +189,14 @@ impl<'a> MoveScanner<'a> {
             group,
             receipts: AHashMap::new(),
             open_without_receipts: SlotSet::default(),
-            kept: KeptKeys {
-                unchecked,
-                snapshot_ms: chain.snapshot.name.unix_ms,
-                ..KeptKeys::default()
-            },
+            kept: KeptKeys { unchecked, ..KeptKeys::default() },
         };
         reader.progress.expect(chain.narrow(reader.store, target)?);
         let mut visit = |event: ReplayEvent<'_>| {
             match event {
                 ReplayEvent::Slots(assignment) => scanner.add_assignment(assignment),
                 ReplayEvent::Write(write) => scanner.add_write(write),
-                ReplayEvent::Receipt(receipt) => {
-                    let keys =
-                        receipt.keys.iter().filter(|it| receivers.contains_key(&SlotId::of(it)));
-                    let keys = keys.map(|key| (receipt.db, key.to_vec()));
-                    scanner.receipts.extend(keys.map(|key| (key, (receipt.importer_ms, None))));
-                }
+                ReplayEvent::Receipt(receipt) => scanner.add_receipt(&receipt),
                 _ => {}
             }
             Ok(())
@@ -251,18 +211,30 @@ impl<'a> MoveScanner<'a> {
         let owned = owners.get(&self.group);
         // What an importer has received in an earlier migration may have been deleted there.
         if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
-            self.kept.deletions.retain(|(_, key), (_, importer_ms)| {
+            self.kept.deletions.retain(|(_, key), (_, point)| {
                 let slot = SlotId::of(key);
                 let receiver = self.receivers[&slot];
                 // A slot that has left its restored owner returns later with all its keys.
                 let returns = !receiver.is_owner && !owned.is_some_and(|it| it.contains(slot));
-                migrating.contains(slot) || *importer_ms >= receiver.end_ms && !returns
+                migrating.contains(slot) || !point.precedes(receiver.end) && !returns
             });
         }
         self.kept.is_flushed &= !self.kept.deletions.is_empty();
         let owned = owned.filter(|_| !has_receipts);
         self.open_without_receipts =
             owned.map(|owned| migrating.without(&migrating.without(owned))).unwrap_or_default();
+    }
+
+    fn add_receipt(
+        &mut self,
+        &MigrationReceipt { slot, point, db, ref keys }: &MigrationReceipt<'_>,
+    ) {
+        let Some(receiver) = self.receivers.get(&slot) else { return };
+        self.receipts.extend(keys.iter().map(|key| ((db, key.to_vec()), (point, None))));
+        // The importer then has the earlier keys too.
+        if receiver.has_slot && point.precedes(receiver.end) && self.kept.unchecked.contains(slot) {
+            self.kept.unchecked = self.kept.unchecked.without(&[slot].into_iter().collect());
+        }
     }
 
     fn add_write(&mut self, write: &RecordedWrite<'_>) {
@@ -276,22 +248,15 @@ impl<'a> MoveScanner<'a> {
             if !write.has_name("DEL") {
                 continue;
             }
-            let receipt_ms = self.receipts.get_mut(&key).and_then(|(importer_ms, transaction)| {
-                (*transaction.get_or_insert(write.position) == write.position)
-                    .then_some(*importer_ms)
+            let received = self.receipts.get_mut(&key).and_then(|(point, transaction)| {
+                (*transaction.get_or_insert(write.position) == write.position).then_some(*point)
             });
-            let assumed_ms =
-                self.open_without_receipts.contains(slot).then(|| write.unix_ms + ASSUMED_SKEW_MS);
-            match receipt_ms.or(assumed_ms) {
-                Some(importer_ms) if importer_ms >= receiver.end_ms || !receiver.has_slot => {
-                    self.kept.deletions.insert(key, (own_position(write), importer_ms));
-                }
-                // The importer then has the earlier keys too.
-                Some(_) if self.kept.unchecked.contains(slot) => {
-                    self.kept.unchecked =
-                        self.kept.unchecked.without(&[slot].into_iter().collect());
-                }
-                _ => {}
+            let assumed = self.open_without_receipts.contains(slot);
+            let assumed = assumed.then(|| BackupPoint::at(write.unix_ms + ASSUMED_SKEW_MS));
+            if let Some(point) = received.or(assumed)
+                && !(receiver.has_slot && point.precedes(receiver.end))
+            {
+                self.kept.deletions.insert(key, (own_position(write), point));
             }
         }
     }

@@ -16,7 +16,7 @@ use eagle_shard::slot::SlotId;
 
 use super::{
     POLL_INTERVAL, RETRY_DELAY, SlotMigrator, error::MigrationError,
-    migrate_command::fence_old_connections,
+    migrate_command::fence_old_connections, receipt::DueReceipts,
 };
 use crate::{client::connection::ServerConnection, shared::cluster::ClusterView, topology::NodeId};
 
@@ -40,9 +40,10 @@ impl SlotMigrator {
     pub(super) fn recover_interrupted_slots(&self) {
         let (migrations, mut logged) =
             (&self.shared.cluster.migrations.key_migrations, String::new());
+        let mut receipts = DueReceipts::default();
         while !self.listeners.is_closed() {
             thread::sleep(POLL_INTERVAL);
-            let mut has_failed = false;
+            let mut has_failed = !self.add_due_receipts(&mut receipts);
             for slot in migrations.interrupted() {
                 // Counts interruptions. `resume` does nothing if there is another one meanwhile.
                 let generation = migrations.generation();

@@ -12,6 +12,7 @@
 //! Options and errors match those of Redis 7.2.
 
 use std::{
+    borrow::Cow,
     io, thread,
     time::{Duration, Instant},
 };
@@ -22,7 +23,7 @@ use eagle_shard::{
     slot::SlotId,
 };
 
-use super::error::MigrateCommandError;
+use super::{SlotMigrator, error::MigrateCommandError};
 use crate::{
     client::{
         ConnectionPurpose, LoopbackListeners, TlsConnectFn,
@@ -98,8 +99,8 @@ impl<'a> MigrateOptions<'a> {
 }
 
 /// Sends keys of this database, which the client's command has locked. Returns false if none of
-/// them exists. Records the keys that have `moved`, even if others fail. If a member may have got
-/// them, it also calls `on_moved` with them, and with whether that still responds.
+/// them exists. Records the keys that have `moved`, even if others fail. In a cluster, the
+/// `migrator` adds their receipt.
 ///
 /// # Errors
 /// The error reply for the client.
@@ -109,7 +110,7 @@ pub(crate) fn migrate(
     tls_connect: TlsConnectFn,
     database: u16,
     args: Args<'_>,
-    (moved, on_moved): (&MigratedKeys, impl Fn(Vec<&[u8]>, bool)),
+    (moved, migrator): (&MigratedKeys, Option<&SlotMigrator>),
 ) -> Result<bool, MigrateCommandError> {
     let (options, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
     let mut dumped =
@@ -127,8 +128,8 @@ pub(crate) fn migrate(
     if !options.keeps_source {
         moved.get_or_init(|| restored.iter().copied().collect());
         let view = shared.cluster.view().filter(|_| config.cluster.is_enabled);
-        if is_member && !restored.is_empty() {
-            on_moved(restored, rejection.is_ok());
+        if let Some(migrator) = migrator.filter(|_| !restored.is_empty()) {
+            migrator.add_receipt(database.into(), restored, rejection.is_ok());
         }
         if let (Err(_), Some(view)) = (&rejection, view) {
             // After an I/O error keys may be on both nodes, so writes to the slot are refused until
@@ -239,7 +240,8 @@ fn restore_keys<'k>(
 /// names.
 fn may_be_member(shared: &SharedState, port: u16) -> bool {
     shared.cluster.view().is_some_and(|view| {
-        view.topology.nodes().map(|node| &node.addresses).any(|addresses| {
+        let nodes = view.topology.nodes().map(|node| &node.addresses);
+        nodes.flat_map(|own| [Cow::Borrowed(own), own.for_client(false)]).any(|addresses| {
             [addresses.port, addresses.tls_port].contains(&port)
                 || addresses.shard_ports.contains(&port)
         })

@@ -79,6 +79,9 @@ const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Proposes a topology change, and waits until it is applied here.
 pub type ProposeFn = Box<dyn Fn(TopologyEntry) -> Result<(), ClusterChangeError> + Send + Sync>;
 
+/// Adds a `PING` to the replication stream.
+pub type PropagateFn = Box<dyn Fn(Vec<u8>) + Send + Sync>;
+
 /// Migrates slots from this node to others, and from others to this node.
 pub struct SlotMigrator {
     /// Opens in-process client connections to this node's own cores.
@@ -87,6 +90,7 @@ pub struct SlotMigrator {
     tls_connect: TlsConnectFn,
     /// Sends a message to the thread that keeps the replication backlog.
     relay: RelayFn,
+    propagate: PropagateFn,
     propose: ProposeFn,
     /// Lowers the priority of the calling thread.
     lower_priority: fn(),
@@ -105,7 +109,7 @@ impl SlotMigrator {
         listeners: Arc<LoopbackListeners>,
         shared: Arc<SharedState>,
         tls_connect: TlsConnectFn,
-        relay: RelayFn,
+        (relay, propagate): (RelayFn, PropagateFn),
         propose: ProposeFn,
         lower_priority: fn(),
     ) -> io::Result<Arc<Self>> {
@@ -115,6 +119,7 @@ impl SlotMigrator {
             shared,
             tls_connect,
             relay,
+            propagate,
             propose,
             lower_priority,
             prepare_requests,

@@ -398,8 +398,8 @@ fn merge_migration(
 /// For one attempt at a migration, `TAKE` prepares this node as the target, `FEED` marks this
 /// connection as carrying the keys, `READY` confirms that all have arrived, and `HAVE` waits until
 /// the migration has ended. `LIST` lets the node's own threads list keys of slots, which they
-/// can then delete on that connection until the next failover. `TIME` replies with the Unix
-/// millisecond that its backup gives to a write now.
+/// can then delete on that connection until the next failover. `TIME` replies with the
+/// point that a write would have in its backup now.
 fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const MIGRATION_ENDED: Error =
         Error::Message("ERR This move of slots has ended, or keys were removed");
@@ -414,8 +414,10 @@ fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
         return admit_source(core, call);
     }
     if is_keyword(arg, "TIME") && call.args.len() == 3 {
-        let backup_ms = core.shared().backup_clock_ms.load(std::sync::atomic::Ordering::Relaxed);
-        call.reply.integer(backup_ms.max(call.now.unix.0) as i64);
+        let point = core.shared().backup_clock.point(call.now.unix.0);
+        call.reply.array(2);
+        call.reply.integer(point.timeline_ms as i64);
+        call.reply.integer(point.unix_ms as i64);
         return Ok(StartOutcome::Replied);
     }
     let text = |at: usize| call.args.get(at).and_then(|arg| std::str::from_utf8(arg).ok());

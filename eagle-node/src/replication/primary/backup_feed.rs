@@ -195,7 +195,7 @@ impl ReplicationSource {
         }
         if (self.backup.is_running || self.backup.awaits_cut) && unix_ms > self.backup.unix_ms {
             self.backup.unix_ms = unix_ms;
-            self.shared.backup_clock_ms.store(unix_ms, Ordering::Relaxed);
+            self.shared.backup_clock.unix_ms.store(unix_ms, Ordering::Relaxed);
         }
         if self.backup.is_running && self.backup.view_version != self.shared.cluster.version() {
             self.feed_topology();

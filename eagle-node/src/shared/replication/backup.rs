@@ -1,6 +1,49 @@
 //! The status of the backup to `backup-url`. The threads of [`crate::backup`] publish it, and
 //! `INFO`, the metrics and the status page read it.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A point in the backup of one replication group, by that group's clocks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BackupPoint {
+    /// When its timeline began, or 0 if that is unknown.
+    pub(crate) timeline_ms: u64,
+    pub(crate) unix_ms: u64,
+}
+
+impl BackupPoint {
+    pub(crate) fn at(unix_ms: u64) -> Self {
+        Self { timeline_ms: 0, unix_ms }
+    }
+
+    /// Whether a restore that ends there includes it. Two timelines may have different clocks.
+    pub(crate) fn precedes(self, end: Self) -> bool {
+        match self.timeline_ms {
+            0 => self.unix_ms < end.unix_ms,
+            timeline_ms => (timeline_ms, self.unix_ms) < (end.timeline_ms, end.unix_ms),
+        }
+    }
+}
+
+/// How far this node's backup has got.
+#[derive(Debug, Default)]
+pub(crate) struct BackupClock {
+    /// When the current timeline began, or 0.
+    pub(crate) timeline_ms: AtomicU64,
+    /// The time that writes get at least, even if the clock is set back.
+    pub(crate) unix_ms: AtomicU64,
+    /// How many snapshots it has begun.
+    pub(crate) snapshots: AtomicU64,
+}
+
+impl BackupClock {
+    /// The point of a write at this time.
+    pub(crate) fn point(&self, now_ms: u64) -> BackupPoint {
+        let unix_ms = self.unix_ms.load(Ordering::Relaxed).max(now_ms);
+        BackupPoint { timeline_ms: self.timeline_ms.load(Ordering::Relaxed), unix_ms }
+    }
+}
+
 /// What the backup is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BackupState {

@@ -249,6 +249,30 @@ fn assert_keeps_moved_keys(crashes: bool) {
 }
 
 #[test]
+fn a_crash_of_the_source_costs_no_write_if_both_backups_go_on() {
+    // No key moves after the crash, so only the receipt after the snapshot covers the earlier one.
+    let store = TestStore::new();
+    let options = format!("--backup-url {}", store.url);
+    let [source, target] = form_cluster(&options, "ok");
+    let ([from, to], ports) =
+        ([source.address(), target.address()], [source.port(), target.port()]);
+    run(from, "MSET {b}moved 1 {b}stays 1");
+    run(to, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", call(from, "CLUSTER MYID")));
+    run(from, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(to, "CLUSTER MYID")));
+    run(from, &format!("MIGRATE 127.0.0.1 {} {{b}}moved 0 60000", ports[1]));
+    let source = start_node(&stop(source, "KILL"), ports[0], ports, &options);
+    await_state(source.address(), "ok");
+    wait_until("a write", || call(from, "SET f later") == "OK");
+    let live = ServerProcess::eagledb(&[]);
+    wait_until("a restore without a warning", || {
+        [from, to].into_iter().for_each(await_upload);
+        let (code, printed) = store.tool("restore", &["--into", &live.address().to_string()]);
+        code == 0 && !printed.contains("migrati")
+    });
+    assert_eq!(call(live.address(), "EXISTS {b}moved {b}stays f"), "Integer(3)");
+}
+
+#[test]
 fn a_standalone_server_does_not_expose_what_shared_users_have_protected() {
     // A command has restricted the default user, so no configuration file says so.
     ["resetpass >secret", "-@all +ping"].into_iter().for_each(assert_needs_protection);

@@ -39,6 +39,8 @@ struct ClusterHistory {
     /// Those of 0.4.0 have none, and need clocks that agree within a second.
     has_receipts: bool,
     cluster_id: u64,
+    /// The start of the timeline that receipts name.
+    importer_timeline_ms: u64,
 }
 
 impl ClusterHistory {
@@ -54,6 +56,7 @@ impl ClusterHistory {
             records: Default::default(),
             has_receipts: skew_ms_max > 1000 || rng.bool(),
             cluster_id: 1,
+            importer_timeline_ms: START_MS,
             rng,
         };
         history.publish(None);
@@ -127,8 +130,10 @@ impl ClusterHistory {
 
     fn send_key(&mut self, key: &str, source: usize, importer: usize) {
         self.write(importer, &format!("RESTORE {key} 0 value"));
-        let importer_ms = (self.now_ms + self.skews_ms[importer]).to_string();
-        let fields = encode(&[importer_ms.as_bytes(), b"0", key.as_bytes()]);
+        let (slot, _) = SLOTS.iter().find(|slot| slot.1.contains(&key)).expect("a slot");
+        let importer_ms = self.now_ms + self.skews_ms[importer];
+        let fields = format!("{slot} {} {importer_ms} 0 {key}", self.importer_timeline_ms);
+        let fields = encode(&Vec::from_iter(fields.split(' ').map(str::as_bytes)));
         let receipt = encode(&[b"PING", &[&b"eagle-moved"[..], &fields].concat()]);
         if self.has_receipts {
             self.append(source, COMMANDS_RECORD, receipt);
@@ -352,4 +357,28 @@ fn a_later_migration_of_the_slot_is_no_receipt() {
     keys.iter().for_each(|key| history.write(1, &format!("DEL {key}")));
     history.publish(Some((slot, 1)));
     history.assert_keeps_keys(0, end_ms);
+}
+
+#[test]
+fn a_receipt_of_a_later_timeline_is_not_restored_whatever_its_time() {
+    // The importer's successor has a clock that is behind, and uploads nothing.
+    let mut history = ClusterHistory::with_open_slot();
+    let end_ms = history.now_ms + 5000;
+    history.importer_timeline_ms = history.now_ms;
+    history.move_key(SLOTS[0].1[0], 0, 1);
+    history.records[1].pop();
+    history.assert_keeps_keys(1, end_ms);
+}
+
+#[test]
+fn a_group_is_restored_although_another_backup_ends_before_they_have_met() {
+    // That one knows only its own slots, and has another cluster ID.
+    let mut history = ClusterHistory::with_open_slot();
+    let alone = json!({"owners": {group_id(0): [[0, 0]]}, "migrating": [], "cluster_id": 7});
+    history.records[0] = vec![(SLOTS_RECORD, START_MS, alone.to_string().into_bytes())];
+    history.owners = [1, 1];
+    history.publish(None);
+    history.records[0].pop();
+    let (dir, _) = history.upload([10, 90_000, 90_000].map(|ms| START_MS + ms)).restore_dir(&[]);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
 }
