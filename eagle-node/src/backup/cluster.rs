@@ -110,7 +110,7 @@ impl GroupView {
         Ok(Self { group, target, timeline_ms, unix_ms, assignment: found.ok_or_else(missing)? })
     }
 
-    /// Those of these slots that it may have stopped importing at some time after a topology version.
+    /// Those of these slots that it may have stopped importing since a topology version.
     fn closed_since(
         &self,
         reader: BackupReader<'_>,

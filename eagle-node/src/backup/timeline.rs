@@ -6,7 +6,7 @@
 
 use std::{
     io,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -70,6 +70,8 @@ pub(super) struct TimelineWriter {
     /// The open segment, once it has a record.
     segment: Option<SegmentWriter>,
     segment_bytes: u64,
+    /// The time of the last sealed segment.
+    sealed_ms: u64,
     /// When it was opened or, if there is none, when the last one was sealed.
     since: Instant,
     /// In a cluster: the payload of the last `Slots` record, with which each segment begins, and
@@ -98,6 +100,7 @@ impl TimelineWriter {
             has_stream,
             segment: None,
             segment_bytes: 0,
+            sealed_ms: u64::MAX,
             since: Instant::now(),
             slots: Vec::new(),
             definitions_version: None,
@@ -174,10 +177,12 @@ impl TimelineWriter {
     /// Writes the buffered records, and seals the segment if it is due.
     pub(super) fn flush(&mut self, interval: Duration) -> io::Result<()> {
         let age = self.since.elapsed() / (1 + self.spool.segment_count() as u32);
+        let is_wanted =
+            self.shared.backup_clock.wanted_ms.load(Ordering::Relaxed) >= self.sealed_ms;
         match &mut self.segment {
             _ if self.follows_cut => self.seal(),
             Some(segment) if age < interval => segment.flush(),
-            None if age < interval.max(IDLE_INTERVAL) => Ok(()),
+            None if age < interval || age < IDLE_INTERVAL && !is_wanted => Ok(()),
             _ => self.seal(),
         }
     }
@@ -191,6 +196,7 @@ impl TimelineWriter {
             self.spool.seal_segment(self.open_name(), segment, self.progress.unix_ms)?;
             eagle_pmem::reached!("backup_segment_sealed");
             self.progress.sequence += 1;
+            self.sealed_ms = self.progress.unix_ms;
         }
         (self.segment_bytes, self.since, self.follows_cut) = (0, Instant::now(), false);
         self.version = self.shared.features.version().formats().backup;

@@ -414,7 +414,7 @@ fn begin_syncslots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutc
         return admit_source(core, call);
     }
     if is_keyword(arg, "TIME") && call.args.len() == 3 {
-        let point = core.shared().backup_clock.point(call.now.unix.0);
+        let point = core.shared().backup_clock.request_point(call.now.unix.0);
         call.reply.array(2);
         call.reply.integer(point.timeline_ms as i64);
         call.reply.integer(point.unix_ms as i64);

@@ -32,14 +32,17 @@ pub(crate) struct BackupClock {
     pub(crate) timeline_ms: AtomicU64,
     /// The time that writes get at least, even if the clock is set back.
     pub(crate) unix_ms: AtomicU64,
+    /// The latest time in a receipt. Even an idle backup advances beyond it soon.
+    pub(crate) wanted_ms: AtomicU64,
     /// How many snapshots it has begun.
     pub(crate) snapshots: AtomicU64,
 }
 
 impl BackupClock {
-    /// The point of a write at this time.
-    pub(crate) fn point(&self, now_ms: u64) -> BackupPoint {
+    /// The point of a write at this time, for a receipt.
+    pub(crate) fn request_point(&self, now_ms: u64) -> BackupPoint {
         let unix_ms = self.unix_ms.load(Ordering::Relaxed).max(now_ms);
+        self.wanted_ms.store(unix_ms, Ordering::Relaxed);
         BackupPoint { timeline_ms: self.timeline_ms.load(Ordering::Relaxed), unix_ms }
     }
 }

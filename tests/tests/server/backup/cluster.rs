@@ -1,6 +1,6 @@
 //! The backup of a cluster, whose groups are restored one by one or together.
 
-use std::{sync::Arc, thread};
+use std::{net::SocketAddr, sync::Arc, thread};
 
 use eagle_node::backup::format_time;
 use eagle_shard::slot::SlotId;
@@ -13,7 +13,7 @@ use eagle_tests::{
 use tempfile::TempDir;
 
 use super::fixture::{
-    TestStore, await_state, await_upload, call, copy_dir, new_dir, next_ms, run, stop,
+    TestStore, await_state, backup_number, call, copy_dir, new_dir, next_ms, run, stop,
     take_snapshot,
 };
 
@@ -135,6 +135,13 @@ fn start_nodes(dirs: &[Arc<TempDir>; 2], options: &str) -> [ServerProcess; 2] {
     nodes
 }
 
+/// Writes a key, and waits for its upload. A cluster's stream has no published messages.
+fn await_write(server: SocketAddr, key: &str) {
+    let start_ms = next_ms();
+    run(server, &format!("SET {key} 1"));
+    wait_until("the upload", || backup_number(server, "until_ms") >= start_ms);
+}
+
 fn await_info(nodes: &[ServerProcess; 2], field: &str) {
     wait_until(field, || nodes.iter().all(|it| call(it.address(), "CLUSTER INFO").contains(field)));
 }
@@ -221,12 +228,12 @@ fn assert_keeps_moved_keys(crashes: bool) {
     run(source, &migrate("consumed"));
     next_ms();
     run(target, "ASKING; DEL {b}consumed");
-    await_upload(target);
+    await_write(target, "a");
     let early = new_dir();
     copy_dir(&store.folder(), early.path());
     run(source, &format!("{}; DEL {{b}}deleted", migrate("moved")));
     if crashes {
-        await_upload(source);
+        await_write(source, "g");
         let [first, second] = nodes;
         let ports = [source.port(), target.port()];
         nodes = [start_node(&stop(first, "KILL"), ports[0], ports, &options), second];
@@ -264,8 +271,8 @@ fn a_crash_of_the_source_costs_no_write_if_both_backups_go_on() {
     await_state(source.address(), "ok");
     wait_until("a write", || call(from, "SET f later") == "OK");
     let live = ServerProcess::eagledb(&[]);
+    await_write(from, "g");
     wait_until("a restore without a warning", || {
-        [from, to].into_iter().for_each(await_upload);
         let (code, printed) = store.tool("restore", &["--into", &live.address().to_string()]);
         code == 0 && !printed.contains("migrati")
     });

@@ -312,7 +312,7 @@ fn a_group_from_before_a_restore_gets_no_slot() {
     for (cluster_ids, end_ms) in [([0, 0], 80_000), ([1, 2], 95_000)] {
         let mut history = ClusterHistory::generate(0);
         (history.settled_groups, history.owners, history.version) = (2, [2, 0], 100);
-        history.cluster_id = cluster_ids[0];
+        (history.cluster_id, history.has_receipts) = (cluster_ids[0], false);
         history.publish(None);
         let abandoned = std::mem::take(&mut history.records)[2].clone();
         (history.owners, history.version, history.cluster_id) = ([0, 0], 0, cluster_ids[1]);
