@@ -110,14 +110,19 @@ impl GroupView {
         Ok(Self { group, target, timeline_ms, unix_ms, assignment: found.ok_or_else(missing)? })
     }
 
-    /// Those of these slots that it may have stopped importing since a topology version.
+    /// Those of these slots that it may have stopped importing since an assignment.
     fn closed_since(
         &self,
         reader: BackupReader<'_>,
         catalog: &BackupCatalog,
         slots: &SlotSet,
-        version: u64,
+        &SlotAssignment { topology_version: version, cluster_id, .. }: &SlotAssignment,
     ) -> Result<SlotSet, BackupError> {
+        // A restore has come between the two.
+        let ids = [cluster_id, self.assignment.cluster_id];
+        if ids[0] != ids[1] && !ids.contains(&0) {
+            return Ok(slots.clone());
+        }
         let mut closed = SlotSet::default();
         let mut is_later = self.assignment.topology_version > version;
         if is_later {

@@ -76,6 +76,7 @@ fn own_position(write: &RecordedWrite<'_>) -> StreamPosition {
 /// The restore of the other group of an open slot.
 #[derive(Clone, Copy, Debug)]
 struct ReceiverRestore {
+    group: GroupId,
     end: BackupPoint,
     /// Otherwise it has no keys of the slot.
     has_slot: bool,
@@ -102,7 +103,7 @@ pub(super) fn keep_migrated_keys(
             let group = *exports.get(&slot.get()).or(owner.map(|it| &it.group))?;
             let has_slot = shares.iter().any(|it| it.group == group && it.importing.contains(slot));
             let end = view_of(group).map(GroupView::end).unwrap_or_default();
-            Some((slot, ReceiverRestore { end, has_slot, is_owner: owner.is_some() }))
+            Some((slot, ReceiverRestore { group, end, has_slot, is_owner: owner.is_some() }))
         };
         let mut receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
         if receivers.is_empty() {
@@ -113,8 +114,7 @@ pub(super) fn keep_migrated_keys(
             let slots = exports.iter().filter(|(_, group)| **group == importer.group);
             let slots: SlotSet = slots.filter_map(|(slot, _)| SlotId::new(*slot)).collect();
             if !slots.is_empty() {
-                let version = view.assignment.topology_version;
-                let closed = importer.closed_since(reader, catalog, &slots, version)?;
+                let closed = importer.closed_since(reader, catalog, &slots, &view.assignment)?;
                 receivers.iter_mut().for_each(|(slot, it)| it.has_slot &= !closed.contains(*slot));
             }
         }
@@ -211,6 +211,8 @@ impl<'a> MoveScanner<'a> {
         let owned = owners.get(&self.group);
         // What an importer has received in an earlier migration may have been deleted there.
         if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
+            self.kept.unchecked =
+                self.kept.unchecked.without(&self.kept.unchecked.without(&migrating));
             self.kept.deletions.retain(|(_, key), (_, point)| {
                 let slot = SlotId::of(key);
                 let receiver = self.receivers[&slot];
@@ -227,9 +229,12 @@ impl<'a> MoveScanner<'a> {
 
     fn add_receipt(
         &mut self,
-        &MigrationReceipt { slot, point, db, ref keys }: &MigrationReceipt<'_>,
+        &MigrationReceipt { slot, group, point, db, ref keys }: &MigrationReceipt<'_>,
     ) {
-        let Some(receiver) = self.receivers.get(&slot) else { return };
+        // That of another group belongs to an earlier migration.
+        let Some(receiver) = self.receivers.get(&slot).filter(|it| it.group == group) else {
+            return;
+        };
         self.receipts.extend(keys.iter().map(|key| ((db, key.to_vec()), (point, None))));
         // The importer then has the earlier keys too.
         if receiver.has_slot && point.precedes(receiver.end) && self.kept.unchecked.contains(slot) {

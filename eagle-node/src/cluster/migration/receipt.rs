@@ -15,7 +15,7 @@ use crate::{
     client::request_parser::iter_args,
     import::files::unix_ms,
     shared::{cluster::ClusterView, replication::backup::BackupPoint},
-    topology::NodeId,
+    topology::{GroupId, NodeId},
 };
 
 const PREFIX: &[u8] = b"eagle-moved";
@@ -26,7 +26,8 @@ pub(crate) const ASSUMED_SKEW_MS: u64 = 1000;
 #[derive(Debug)]
 pub(crate) struct MigrationReceipt<'a> {
     pub(crate) slot: SlotId,
-    /// The importer's backup has the keys from there on.
+    /// The importer, whose backup has the keys from that point on.
+    pub(crate) group: GroupId,
     pub(crate) point: BackupPoint,
     pub(crate) db: u64,
     pub(crate) keys: Vec<&'a [u8]>,
@@ -37,17 +38,19 @@ impl<'a> MigrationReceipt<'a> {
     fn encode(&self) -> Vec<u8> {
         let numbers = [self.slot.get().into(), self.point.timeline_ms, self.point.unix_ms, self.db];
         let numbers = numbers.map(|number| number.to_string());
-        let fields = [&numbers.each_ref().map(String::as_bytes)[..], &self.keys].concat();
+        let (group, numbers) = (self.group.to_string(), numbers.each_ref().map(String::as_bytes));
+        let fields = [&[group.as_bytes()][..], &numbers, &self.keys].concat();
         encode(&[b"PING", &[PREFIX, &encode(&fields)].concat()])
     }
 
     /// Parses the argument of a `PING`.
     pub(crate) fn parse(argument: &'a [u8]) -> Option<Self> {
         let mut fields = iter_args(argument.strip_prefix(PREFIX)?);
+        let group = str::from_utf8(fields.next()?).ok()?.parse().ok()?;
         let mut number = || parse_u64(fields.next()?);
         let slot = SlotId::new(number()?.try_into().ok()?)?;
         let point = BackupPoint { timeline_ms: number()?, unix_ms: number()? };
-        Some(Self { slot, point, db: number()?, keys: fields.collect() })
+        Some(Self { slot, group, point, db: number()?, keys: fields.collect() })
     }
 }
 
@@ -65,12 +68,12 @@ impl SlotMigrator {
         let slot = SlotId::of(keys[0]);
         if !self.shared.config().1.backup.url.is_empty()
             && let Some(view) = self.shared.cluster.view()
-            && let Some(node) = other_primary(&view, slot)
+            && let Some((group, node)) = other_group(&view, slot)
         {
             let assumed = || BackupPoint::at(unix_ms() + ASSUMED_SKEW_MS);
             let point = responds.then(|| self.request_point(&view, node)).flatten();
             let point = point.unwrap_or_else(assumed);
-            (self.propagate)(MigrationReceipt { slot, point, db, keys }.encode());
+            (self.propagate)(MigrationReceipt { slot, group, point, db, keys }.encode());
         }
     }
 
@@ -86,9 +89,11 @@ impl SlotMigrator {
             due.slots = open.filter(|slot| view.topology.owner(*slot) == Some(view.me)).collect();
         }
         due.slots.retain(|&slot| {
-            let Some(node) = other_primary(&view, slot) else { return false };
+            let Some((group, node)) = other_group(&view, slot) else { return false };
             let Some(point) = self.request_point(&view, node) else { return true };
-            (self.propagate)(MigrationReceipt { slot, point, db: 0, keys: Vec::new() }.encode());
+            (self.propagate)(
+                MigrationReceipt { slot, group, point, db: 0, keys: Vec::new() }.encode(),
+            );
             false
         });
         due.slots.is_empty()
@@ -109,12 +114,12 @@ impl SlotMigrator {
     }
 }
 
-/// The primary to which this node moves keys of a slot: its importer, or else its owner.
-fn other_primary(view: &ClusterView, slot: SlotId) -> Option<NodeId> {
+/// The group to which this node moves keys of a slot, with its primary: the importer, or the owner.
+fn other_group(view: &ClusterView, slot: SlotId) -> Option<(GroupId, NodeId)> {
     let importer = || {
         let migration = view.topology.key_migration(slot)?;
         migration.importing.map(|(node, _)| node).or(migration.migrating_to)
     };
     let node = view.topology.owner(slot).filter(|owner| *owner != view.me).or_else(importer)?;
-    Some(view.topology.group_of(node)?.primary)
+    view.topology.group_of(node).map(|group| (group.id, group.primary))
 }

@@ -39,8 +39,8 @@ struct ClusterHistory {
     /// Those of 0.4.0 have none, and need clocks that agree within a second.
     has_receipts: bool,
     cluster_id: u64,
-    /// The start of the timeline that receipts name.
-    importer_timeline_ms: u64,
+    /// The start of each group's timeline, as receipts name it.
+    timelines_ms: [u64; 3],
 }
 
 impl ClusterHistory {
@@ -56,7 +56,7 @@ impl ClusterHistory {
             records: Default::default(),
             has_receipts: skew_ms_max > 1000 || rng.bool(),
             cluster_id: 1,
-            importer_timeline_ms: START_MS,
+            timelines_ms: [START_MS; 3],
             rng,
         };
         history.publish(None);
@@ -132,7 +132,8 @@ impl ClusterHistory {
         self.write(importer, &format!("RESTORE {key} 0 value"));
         let (slot, _) = SLOTS.iter().find(|slot| slot.1.contains(&key)).expect("a slot");
         let importer_ms = self.now_ms + self.skews_ms[importer];
-        let fields = format!("{slot} {} {importer_ms} 0 {key}", self.importer_timeline_ms);
+        let (group, timeline_ms) = (group_id(importer), self.timelines_ms[importer]);
+        let fields = format!("{group} {slot} {timeline_ms} {importer_ms} 0 {key}");
         let fields = encode(&Vec::from_iter(fields.split(' ').map(str::as_bytes)));
         let receipt = encode(&[b"PING", &[&b"eagle-moved"[..], &fields].concat()]);
         if self.has_receipts {
@@ -364,7 +365,7 @@ fn a_receipt_of_a_later_timeline_is_not_restored_whatever_its_time() {
     // The importer's successor has a clock that is behind, and uploads nothing.
     let mut history = ClusterHistory::with_open_slot();
     let end_ms = history.now_ms + 5000;
-    history.importer_timeline_ms = history.now_ms;
+    history.timelines_ms[1] = history.now_ms;
     history.move_key(SLOTS[0].1[0], 0, 1);
     history.records[1].pop();
     history.assert_keeps_keys(1, end_ms);
@@ -381,4 +382,23 @@ fn a_group_is_restored_although_another_backup_ends_before_they_have_met() {
     history.records[0].pop();
     let (dir, _) = history.upload([10, 90_000, 90_000].map(|ms| START_MS + ms)).restore_dir(&[]);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
+}
+
+#[test]
+fn a_move_to_another_group_is_over_once_the_slot_comes_back() {
+    // The slot goes around all three, and a client deletes a key on the way.
+    let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+    history.timelines_ms[1] += 1;
+    keys.iter().for_each(|key| history.move_key(key, 0, 1));
+    history.write(1, "DEL {b}0");
+    history.owners[0] = 1;
+    history.publish(Some((slot, 2)));
+    history.move_key(keys[1], 1, 2);
+    history.owners[0] = 2;
+    history.publish(None);
+    history.publish(Some((slot, 0)));
+    history.move_key(keys[1], 2, 0);
+    let (dir, _) = history.upload([history.now_ms + 1; 3]).restore_dir(&[]);
+    let restored = RestoredGroup::read(&dir.path().join("0")).keys;
+    assert!(restored.contains(keys[1]) && !restored.contains(keys[0]), "{restored:?}");
 }
