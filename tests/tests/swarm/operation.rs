@@ -143,7 +143,10 @@ impl CellOperation {
     /// Only its writes, without Lua, if its result shows that all commands have succeeded.
     pub(crate) fn for_replay(&self, result: Option<&RespValue>) -> Self {
         let mut commands = self.commands.clone();
-        commands.retain(|it| !it.spec.flags.contains(CommandFlags::READONLY));
+        // In Redis, this read removes the fields that have expired before a round.
+        commands.retain(|it| {
+            !it.spec.flags.contains(CommandFlags::READONLY) || it.spec.name == "hmget"
+        });
         let is_error = |reply: &RespValue| matches!(reply, RespValue::Error(_));
         match result {
             Some(RespValue::Array(replies))
