@@ -565,7 +565,7 @@ pub(super) fn start_migrator(
     let (loopback, shared) = (loopback.clone(), shared.clone());
     let sender = repl_sender.clone();
     let propagate = Box::new(move |ping| {
-        sender.send(primary::ReplEvent::Receipt(ping, crate::import::files::unix_ms()))
+        sender.send(primary::ReplEvent::Receipt(ping, crate::import::files::unix_ms()));
     });
     SlotMigrator::start(
         loopback,

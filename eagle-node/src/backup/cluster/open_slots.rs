@@ -209,10 +209,14 @@ impl<'a> MoveScanner<'a> {
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
         let owned = owners.get(&self.group);
+        // Earlier moves matter to an owner until the slot leaves it, also after STABLE.
+        let is_current = |slot: &SlotId| match self.receivers[slot].is_owner {
+            true => migrating.contains(*slot),
+            false => owned.is_some_and(|owned| owned.contains(*slot)),
+        };
+        self.kept.unchecked = self.kept.unchecked.iter().filter(is_current).collect();
         // What an importer has received in an earlier migration may have been deleted there.
         if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
-            self.kept.unchecked =
-                self.kept.unchecked.without(&self.kept.unchecked.without(&migrating));
             self.kept.deletions.retain(|(_, key), (_, point)| {
                 let slot = SlotId::of(key);
                 let receiver = self.receivers[&slot];

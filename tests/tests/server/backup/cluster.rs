@@ -240,6 +240,11 @@ fn assert_keeps_moved_keys(crashes: bool) {
         await_state(source, "ok");
     } else {
         take_snapshot(source);
+        // The operator gives up, and begins again.
+        run(source, "CLUSTER SETSLOT 3300 STABLE");
+        run(target, "CLUSTER SETSLOT 3300 STABLE");
+        run(target, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")));
+        run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
         run(source, "SET f later");
     }
     drop(nodes.map(|node| stop(node, "TERM")));
