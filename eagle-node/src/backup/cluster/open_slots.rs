@@ -81,8 +81,6 @@ struct ReceiverRestore {
     /// Otherwise it has no keys of the slot.
     has_slot: bool,
     is_owner: bool,
-    /// It lacks the slot, or a change of the topology that the source has.
-    is_behind: bool,
 }
 
 /// Finds the keys that each group of a plan must keep. Fails if no restore would have a moved key,
@@ -105,11 +103,7 @@ pub(super) fn keep_migrated_keys(
             let group = *exports.get(&slot.get()).or(owner.map(|it| &it.group))?;
             let has_slot = shares.iter().any(|it| it.group == group && it.importing.contains(slot));
             let end = view_of(group).map(GroupView::end).unwrap_or_default();
-            let is_owner = owner.is_some();
-            let version = view_of(group).map(|it| it.assignment.topology_version);
-            let is_behind =
-                !is_owner && (!has_slot || version < Some(view.assignment.topology_version));
-            Some((slot, ReceiverRestore { group, end, has_slot, is_owner, is_behind }))
+            Some((slot, ReceiverRestore { group, end, has_slot, is_owner: owner.is_some() }))
         };
         let mut receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
         if receivers.is_empty() {
@@ -165,13 +159,10 @@ impl<'a> MoveScanner<'a> {
         let mut chains = catalog.chains_for(Some(view.group), view.target)?.into_iter();
         let scan = |chain| Self::read_chain(reader, chain, view, receivers);
         let mut kept = scan(chains.next().expect("there is one"))?;
-        // STABLE leaves moved keys on the importer, so a closed slot proves nothing for these.
-        let needs_oldest = receivers.values().any(|it| it.is_behind);
-        if needs_oldest || !kept.unchecked.is_empty() {
+        if !kept.unchecked.is_empty() {
             let mut chosen = None;
             for chain in chains {
-                let is_closed = !needs_oldest
-                    && open_at_start(reader, &chain, &slots).is_ok_and(|it| it.is_empty());
+                let is_closed = open_at_start(reader, &chain, &slots).is_ok_and(|it| it.is_empty());
                 chosen = Some(chain);
                 if is_closed {
                     break;
@@ -218,21 +209,20 @@ impl<'a> MoveScanner<'a> {
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
         let owned = owners.get(&self.group);
-        // Earlier moves matter to an owner, also after STABLE, until the slot leaves it. It can
-        // only return with all its keys.
+        // Earlier moves matter to an owner until the slot leaves it, also after STABLE.
         let is_current = |slot: &SlotId| match self.receivers[slot].is_owner {
             true => migrating.contains(*slot),
             false => owned.is_some_and(|owned| owned.contains(*slot)),
         };
         self.kept.unchecked = self.kept.unchecked.iter().filter(is_current).collect();
+        // What an importer has received in an earlier migration may have been deleted there.
         if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
             self.kept.deletions.retain(|(_, key), (_, point)| {
                 let slot = SlotId::of(key);
                 let receiver = self.receivers[&slot];
-                // Keys that went back to the owner stay there after the migration.
-                migrating.contains(slot)
-                    || is_current(&slot)
-                    || receiver.is_owner && !point.precedes(receiver.end)
+                // A slot that has left its restored owner returns later with all its keys.
+                let returns = !receiver.is_owner && !owned.is_some_and(|it| it.contains(slot));
+                migrating.contains(slot) || !point.precedes(receiver.end) && !returns
             });
         }
         self.kept.is_flushed &= !self.kept.deletions.is_empty();
