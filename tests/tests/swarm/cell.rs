@@ -209,7 +209,7 @@ impl KeyCell {
         });
         let commands = lines.map(|line| CellCommand::parse(&line)).collect();
         let removal =
-            CellOperation { is_read: false, ..self.operation(RequestForm::Exec, commands) };
+            CellOperation { removes_expired: true, ..self.operation(RequestForm::Exec, commands) };
         let dbs = [self.first_db(), Some(1)].into_iter().take(1 + usize::from(self.has_databases));
         dbs.filter(|_| self.has("hashes") || self.has("indexes"))
             .map(|db| CellOperation { db, ..removal.clone() })

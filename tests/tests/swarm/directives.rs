@@ -150,7 +150,8 @@ pub(crate) fn draw_for_replica(known: &BTreeSet<String>, rng: &mut Rng) -> Vec<S
 /// Lines for all nodes and the model.
 pub(crate) fn draw_for_world(recipe: &WorldRecipe, known: &BTreeSet<String>) -> Vec<String> {
     let mut lines = draw(OF_THE_WORLD, recipe, known, &mut recipe.rng("directives"));
-    lines.extend(recipe.has("subscribers").then(|| "notify-keyspace-events KAn".into()));
+    let has_events = recipe.has("subscribers") && recipe.has("keyspace-events");
+    lines.extend(has_events.then(|| "notify-keyspace-events KAn".into()));
     // A busy machine must neither make a script count as busy, nor cut a search short.
     lines.push("busy-reply-threshold 3600000".into());
     lines.extend(known.contains("search-timeout").then(|| "search-timeout 0".into()));

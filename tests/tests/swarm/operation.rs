@@ -111,13 +111,26 @@ pub(crate) struct CellOperation {
     pub is_read: bool,
     /// Together with the reads just before it, it reads all state of its cell.
     pub ends_audit: bool,
+    /// It removes what has expired before a round. The events of that are not defined.
+    pub removes_expired: bool,
 }
 
 impl CellOperation {
     pub(crate) fn new(cell: Option<usize>, form: RequestForm, commands: Vec<CellCommand>) -> Self {
         let is_read = commands.iter().all(|it| it.spec.flags.contains(CommandFlags::READONLY));
+        let (db, delay, ends_audit, removes_expired) = Default::default();
         let declared_keys = usize::MAX;
-        Self { cell, db: None, form, commands, delay: 0, declared_keys, is_read, ends_audit: false }
+        Self {
+            cell,
+            db,
+            form,
+            commands,
+            delay,
+            declared_keys,
+            is_read,
+            ends_audit,
+            removes_expired,
+        }
     }
 
     pub(crate) fn may_block(&self) -> bool {
@@ -143,10 +156,8 @@ impl CellOperation {
     /// Only its writes, without Lua, if its result shows that all commands have succeeded.
     pub(crate) fn for_replay(&self, result: Option<&RespValue>) -> Self {
         let mut commands = self.commands.clone();
-        // In Redis, this read removes the fields that have expired before a round.
-        commands.retain(|it| {
-            !it.spec.flags.contains(CommandFlags::READONLY) || it.spec.name == "hmget"
-        });
+        commands
+            .retain(|it| self.removes_expired || !it.spec.flags.contains(CommandFlags::READONLY));
         let is_error = |reply: &RespValue| matches!(reply, RespValue::Error(_));
         match result {
             Some(RespValue::Array(replies))

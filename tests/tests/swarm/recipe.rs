@@ -67,6 +67,7 @@ const FEATURES: &[(&str, ShapeSet, u8)] = &[
     ("function-scopes", UNSHARDED, 50),
     ("definitions-in-transactions", UNSHARDED, 50),
     ("message-order", UNSHARDED, 50),
+    ("keyspace-events", UNSHARDED, 90),
     ("idempotent-adds", ALL, 50),
     ("compaction-rules", ALL, 50),
     ("temporary-indexes", UNSHARDED, 50),
@@ -127,6 +128,7 @@ const KNOWN_FAULTS: &[(&str, &str)] = &[
         "shards definitions-in-transactions",
         "others change libraries within an EXEC, and replicas change aliases in another order",
     ),
+    ("shards message-order keyspace-events", "messages come between those of a transaction"),
     ("shards compaction-rules", "a linked series gets TRYAGAIN"),
     ("forced-failover", "a read that is waiting can see a write that the failover drops"),
 ];

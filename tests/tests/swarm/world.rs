@@ -235,16 +235,13 @@ impl RunningWorld<'_> {
         for (_, line) in MODES.iter().filter(|(name, _)| self.recipe.has(name)) {
             self.deployment.hosts.iter().for_each(|host| drop(host.node.ask(line)));
         }
+        // A snapshot holds every cell, also those that this round does not use.
+        let saves = events.iter().any(|event| event.name == "snapshot");
+        let oldest = if audits_all || saves { 0 } else { number };
+        self.remove_expired(&self.workload.live_cells(oldest))?;
         let (listeners, primary) = self.connect_listeners();
         self.workload.add_cells(number)?;
         let live = self.workload.live_cells(if audits_all { 0 } else { number });
-        // A snapshot holds every cell, also those that this round does not use.
-        let saves = events.iter().any(|event| event.name == "snapshot");
-        self.remove_expired(&self.workload.live_cells(if audits_all || saves {
-            0
-        } else {
-            number
-        }))?;
         let mode = ["ON", "ON BCAST"][number % 2];
         let cells = live.iter().map(|id| &self.workload.cells[*id]);
         let tracker =

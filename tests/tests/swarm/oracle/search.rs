@@ -407,6 +407,10 @@ impl OrderSearch<'_> {
         if self.heard.is_some() && !record.operation.is_read {
             self.model.add_messages(&mut messages);
         }
+        if record.operation.removes_expired {
+            // No subscriber was connected yet.
+            messages.clear();
+        }
         if !record.operation.is_read && !is_failure(&wanted) {
             self.model_state = match self.visited.is_some() && mismatch.is_none() {
                 true => self.audit_model(),

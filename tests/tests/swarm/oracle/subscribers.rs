@@ -24,7 +24,7 @@ impl ChannelSubscriber {
 
     /// The channels and messages up to now. `publisher` is connected to the same node.
     ///
-    /// Expiry is left out, because its time is not defined.
+    /// The expiry of keys is left out, because its time is not defined.
     pub(crate) fn read_all(
         &mut self,
         publisher: &mut NodeConnection,
@@ -32,19 +32,16 @@ impl ChannelSubscriber {
         let RespValue::Integer(_) = publisher.call(&format!("PUBLISH {END} {END}"))? else {
             return None;
         };
-        let (mut messages, mut has_expired) = (Vec::new(), None);
+        let mut messages = Vec::new();
         loop {
             let reply = self.0.read()?;
             let [.., RespValue::Bulk(channel), RespValue::Bulk(message)] = replies::parts(&reply)
             else {
                 return None;
             };
-            let follows_expiry = has_expired.take().is_some_and(|last| last == *channel);
             match &message[..] {
                 _ if channel == END.as_bytes() => return Some(messages),
-                b"hexpired" => has_expired = Some(channel.clone()),
                 b"expired" => {}
-                b"del" if follows_expiry => {}
                 // The model removes the members that were popped.
                 b"spop" => messages.push((channel.clone(), b"srem".into())),
                 _ => messages.push((channel.clone(), message.clone())),
