@@ -151,7 +151,6 @@ const CONFLICTS: &[(&str, &str)] = &[
     ("backup restore-folder", "the same"),
     ("backup deleted-pools", "the same"),
     ("power-loss client-durability", "it would weaken 'sync always'"),
-    ("lazy-expiry key-migration", "MIGRATE leaves an expired key to the active expiry"),
     ("documents durable-clients", "the operator's own writes would not be synced"),
     ("restore-if-empty users", "a backup has no users"),
     ("tls primary-port", "its clients would need TLS"),

@@ -104,11 +104,7 @@ pub(crate) fn run(
         world.end_round();
     }
     let RunningWorld { deployment, workload, rounds, .. } = world;
-    let may_diverge = rounds.iter().any(|round| {
-        [PermittedFailure::DiskError, PermittedFailure::NoMemory]
-            .iter()
-            .any(|it| round.permits.contains(it))
-    });
+    let may_diverge = rounds.iter().any(RoundHistory::may_lack_storage);
     // A full sync hides a divergence from the audits.
     let divergence = if may_diverge {
         Ok(())
@@ -284,7 +280,8 @@ impl RunningWorld<'_> {
             return self.run_events(events, live);
         }
         let ports = self.deployment.hosts.iter().map(|host| host.node.port).collect();
-        let sequences = &WriteSequences::new(ports, self.rounds.len());
+        let may_refuse = self.deployment.round.may_lack_storage();
+        let sequences = &WriteSequences::new(ports, self.rounds.len(), may_refuse);
         let [first, second] = [(); 2].map(|()| self.deployment.rng.fork());
         let wrong = thread::scope(|scope| {
             scope.spawn(move || sequences.write(first));

@@ -458,6 +458,8 @@ pub(crate) fn move_keys(
     before_batch: &mut dyn FnMut(&mut WorldServers<'_>),
 ) -> RuleResult {
     let (source_id, target_id, port) = (it.id(source), it.id(target), it.node(target).port);
+    // MIGRATE leaves an expired key to the active expiry, which some worlds turn off.
+    it.insist(source, "DEBUG SET-ACTIVE-EXPIRE 1")?;
     it.insist(target, &format!("CLUSTER SETSLOT {slot} IMPORTING {source_id}"))?;
     it.insist(source, &format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"))?;
     it.wait_until("a slot does not become empty", |it| {

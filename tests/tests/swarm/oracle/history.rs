@@ -98,6 +98,12 @@ impl RoundHistory {
             || self.permits.contains(&PermittedFailure::Disconnect)
     }
 
+    /// Whether some shards may be unable to store a write.
+    pub(crate) fn may_lack_storage(&self) -> bool {
+        self.permits.contains(&PermittedFailure::DiskError)
+            || self.permits.contains(&PermittedFailure::NoMemory)
+    }
+
     /// Without a fault, only a concurrent write of another client aborts a transaction.
     pub(crate) fn check_abort(&self, record: &OperationRecord) -> RuleResult {
         let is_cause = |other: &OperationRecord| {

@@ -38,6 +38,8 @@ pub(crate) struct WriteSequences {
     first: usize,
     /// For each, the value from which on its writes may have been refused.
     refused_from: Mutex<Vec<u64>>,
+    /// A shard may refuse a write while others accept theirs, and the reply may not arrive.
+    may_refuse_unseen: bool,
     pub is_over: AtomicBool,
 }
 
@@ -49,8 +51,9 @@ pub(crate) struct WrongView {
 }
 
 impl WriteSequences {
-    pub(crate) fn new(ports: Vec<u16>, round: usize) -> Self {
-        Self { ports, first: round * 100_000, refused_from: <_>::default(), is_over: false.into() }
+    pub(crate) fn new(ports: Vec<u16>, round: usize, may_refuse_unseen: bool) -> Self {
+        let (refused_from, is_over) = Default::default();
+        Self { ports, first: round * 100_000, refused_from, may_refuse_unseen, is_over }
     }
 
     fn refused_from(&self) -> MutexGuard<'_, Vec<u64>> {
@@ -85,12 +88,14 @@ impl WriteSequences {
             if rng.u8(..3) == 0 {
                 requests = [vec![words("MULTI")], requests, vec![words("EXEC")]].concat();
             }
-            connection.exchange(&encode_all(&requests), 0)?;
+            let is_sent = connection.exchange(&encode_all(&requests), 0).is_some();
             for _ in &requests {
-                if replies::first_refusal(&connection.read()?).is_some() {
+                let reply = is_sent.then(|| connection.read()).flatten();
+                let is_refused = reply.as_ref().map(|it| replies::first_refusal(it).is_some());
+                if is_refused.unwrap_or(self.may_refuse_unseen) {
                     self.refused_from()[nth] = next;
-                    return None;
                 }
+                is_refused.filter(|is_refused| !is_refused)?;
             }
             next = values.end;
             thread::sleep(Duration::from_millis(rng.u64(..10)));
