@@ -28,7 +28,7 @@ use super::{
 use crate::{shared::replication::data_set::DataSetId, topology::GroupId};
 
 /// Unclaimed timelines that end within this time of each other may both still be written.
-const CONCURRENT_MS: u64 = 2 * 1000 * IDLE_INTERVAL.as_secs();
+pub(super) const CONCURRENT_MS: u64 = 2 * 1000 * IDLE_INTERVAL.as_secs();
 
 /// The point up to which a backup is restored.
 #[derive(Clone, Copy, Debug)]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::open_slots::KeptKeys;
 use super::{
-    catalog::{BackupCatalog, RestoreChain, RestoreTarget},
+    catalog::{BackupCatalog, CONCURRENT_MS, RestoreChain, RestoreTarget},
     error::BackupError,
     name::format_time,
     reader::{BackupReader, ReplayEvent, WriteScanner},
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     cluster::restored::RestoredSlots,
     shared::replication::backup::BackupPoint,
-    topology::{GroupId, SlotSet, Topology},
+    topology::{EndedImports, GroupId, SlotSet, Topology},
 };
 
 /// The owners of all slots, as one group knows them.
@@ -48,6 +48,8 @@ pub(super) struct SlotAssignment {
     /// A restore changes it. It is 0 before 0.5.0.
     #[serde(default)]
     cluster_id: u64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    ended_imports: BTreeMap<GroupId, EndedImports>,
 }
 
 impl SlotAssignment {
@@ -64,6 +66,7 @@ impl SlotAssignment {
             migrating: topology.key_migrations().map(|(slot, _)| slot).collect(),
             has_receipts,
             cluster_id,
+            ended_imports: topology.ended_imports().clone(),
         }
     }
 
@@ -72,6 +75,11 @@ impl SlotAssignment {
         let Self { migrating, importers, .. } = self;
         let is_importer = |slot| importers.as_ref().is_none_or(|it| it.get(&slot) == Some(&group));
         migrating.iter().filter(|slot| is_importer(slot.get())).collect()
+    }
+
+    /// The last version at which a group has stopped importing, if it may have keys of this slot.
+    fn import_ended_at(&self, group: GroupId, slot: SlotId) -> Option<u64> {
+        self.ended_imports.get(&group).filter(|it| it.slots.contains(slot)).map(|it| it.version)
     }
 
     /// Whether a group owns or imports slots.
@@ -87,6 +95,8 @@ struct GroupView {
     target: RestoreTarget,
     /// When the restored timeline began.
     timeline_ms: u64,
+    /// When each timeline of the group began, in the order of their claims.
+    timelines_ms: Vec<u64>,
     unix_ms: u64,
     assignment: SlotAssignment,
 }
@@ -107,7 +117,9 @@ impl GroupView {
         })?;
         let missing =
             || BackupError::NotCovered(format!("The backup lacks the slots of group {group}"));
-        Ok(Self { group, target, timeline_ms, unix_ms, assignment: found.ok_or_else(missing)? })
+        let timelines_ms = catalog.of_group(Some(group)).map(|it| it.id.start_ms).collect();
+        let assignment = found.ok_or_else(missing)?;
+        Ok(Self { group, target, timeline_ms, timelines_ms, unix_ms, assignment })
     }
 
     /// Those of these slots that it may have stopped importing since an assignment.
@@ -191,10 +203,28 @@ impl GroupView {
         ))
     }
 
-    /// The first point that its restore lacks.
-    fn end(&self) -> BackupPoint {
-        let unix_ms = if let RestoreTarget::Time(at) = self.target { at } else { self.unix_ms };
-        BackupPoint { timeline_ms: self.timeline_ms, unix_ms }
+    /// Whether its restore includes a point, which another group has recorded at `recorded_ms`.
+    fn includes(&self, point: BackupPoint, recorded_ms: u64) -> bool {
+        let end_ms = if let RestoreTarget::Time(at) = self.target { at } else { self.unix_ms };
+        if [0, self.timeline_ms].contains(&point.timeline_ms) {
+            return point.unix_ms < end_ms;
+        }
+        let position = |start_ms| self.timelines_ms.iter().position(|it| *it == start_ms);
+        match position(point.timeline_ms) {
+            known @ Some(_) => known < position(self.timeline_ms),
+            // It was never uploaded, or has expired. One clock may be wrong, so both must agree.
+            None => point.timeline_ms < self.timeline_ms && recorded_ms < end_ms,
+        }
+    }
+
+    /// The slots that it has stopped importing, and that their owner has opened to it again since.
+    fn reopened_by(&self, owner: &Self, owned: &SlotSet) -> SlotSet {
+        let (own, other) = (&self.assignment, &owner.assignment);
+        let is_later =
+            own.cluster_id == other.cluster_id && own.topology_version < other.topology_version;
+        let exports = owner.exports(owned).into_iter().filter(|it| is_later && it.1 == self.group);
+        let exports = exports.filter_map(|(slot, _)| SlotId::new(slot));
+        exports.filter(|slot| own.import_ended_at(self.group, *slot).is_some()).collect()
     }
 
     fn slots_of(&self, group: GroupId) -> SlotSet {
@@ -214,11 +244,9 @@ impl GroupView {
         importers
     }
 
-    /// It keeps no keys of the `foreign` slots, which their owners export to other groups.
-    fn to_restore(&self, owned: SlotSet, foreign: &SlotSet, assigned_count: usize) -> GroupRestore {
-        let (group, imports) =
-            (self.group, self.assignment.imports_of(self.group).without(foreign));
-        let imports = imports.without(&owned);
+    /// It keeps the keys of the slots that it owns or imports.
+    fn to_restore(&self, owned: SlotSet, imports: &SlotSet, assigned_count: usize) -> GroupRestore {
+        let (group, imports) = (self.group, imports.without(&owned));
         let exports = self.exports(&owned).into_keys().filter_map(SlotId::new);
         let importing: SlotSet = imports.iter().chain(exports).collect();
         let slots = Some(RestoredSlots { group, owned, importing, assigned_count });
@@ -265,7 +293,8 @@ pub(crate) fn plan_group(
     target: RestoreTarget,
 ) -> Result<GroupRestore, BackupError> {
     let view = GroupView::read(reader, catalog, group, target)?;
-    Ok(view.to_restore(view.slots_of(group), &SlotSet::default(), view.assigned_slots().len()))
+    let imports = view.assignment.imports_of(group);
+    Ok(view.to_restore(view.slots_of(group), &imports, view.assigned_slots().len()))
 }
 
 /// Plans the restore of all groups to a time or to their ends, in the order of their slots.
@@ -354,18 +383,21 @@ fn changed_time_warning(
     ))
 }
 
-/// A group that a restore has left out may keep uploading. It is abandoned once a group that it
-/// knows belongs to another cluster, which has given its slots to others.
+/// A group that a restore has left out may keep uploading. It is abandoned once another cluster has
+/// given its slots to others. That cluster has a group that it knows, or one that has begun later
+/// and was running until about the same time.
 fn remove_abandoned_groups(catalog: &BackupCatalog, views: &mut Vec<GroupView>) {
     let is_abandoned = |view: &&GroupView| {
         let start_ms = catalog.of_group(Some(view.group)).map(|it| it.id.start_ms).min();
         views.iter().any(|other| {
             let SlotAssignment { cluster_id, .. } = other.assignment;
+            let is_successor = other.timeline_ms > view.timeline_ms
+                && other.unix_ms.saturating_add(CONCURRENT_MS) >= view.unix_ms;
             // A backup that has ended before the two met has another ID too.
             cluster_id != 0
                 && cluster_id != view.assignment.cluster_id
                 && Some(other.unix_ms) > start_ms
-                && view.assignment.has_member(other.group)
+                && (view.assignment.has_member(other.group) || is_successor)
                 && !other.assignment.has_member(view.group)
                 && view.slots_of(view.group).without(&other.assigned_slots()).is_empty()
         })
@@ -461,7 +493,7 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
     let importers: BTreeMap<u16, GroupId> =
         views.iter().zip(&shares).flat_map(|(view, owned)| view.exports(owned)).collect();
     let mut plan = Vec::new();
-    for (view, owned) in views.iter().zip(shares) {
+    for (view, owned) in views.iter().zip(&shares) {
         // Their migration is committed, so the target has their keys before it learns of that.
         let gained = newest.slots_of(view.group).without(&taken);
         if !gained.is_empty() && view.unix_ms < newest.unix_ms {
@@ -475,7 +507,10 @@ fn assign_slots(views: &[GroupView]) -> Result<Vec<GroupRestore>, BackupError> {
             let first_slot = owned.ranges().next().map_or(u16::MAX, |range| *range.start());
             let foreign = importers.iter().filter(|(_, group)| **group != view.group);
             let foreign = foreign.filter_map(|(slot, _)| SlotId::new(*slot)).collect();
-            plan.push(((first_slot, view.group), view.to_restore(owned, &foreign, count)));
+            let reopened = views.iter().zip(&shares).map(|(it, share)| view.reopened_by(it, share));
+            let imports = view.assignment.imports_of(view.group).without(&foreign);
+            let imports = reopened.fold(imports, |all, slots| all.with(&slots));
+            plan.push(((first_slot, view.group), view.to_restore(owned, &imports, count)));
         }
     }
     plan.compact_sort_by_key(|(order, _)| *order);
@@ -606,6 +641,7 @@ mod tests {
             topology_version,
             has_receipts: true,
             cluster_id: 0,
+            ended_imports: BTreeMap::new(),
         }
     }
 
@@ -614,6 +650,7 @@ mod tests {
             group: group_id(number),
             target: RestoreTarget::Latest,
             timeline_ms: 0,
+            timelines_ms: Vec::new(),
             unix_ms,
             assignment,
         }
@@ -661,13 +698,7 @@ mod tests {
             let owners = ids.into_iter().zip(slots.map(|it| it.parse().unwrap())).collect();
             let assignment =
                 SlotAssignment { owners, ..SlotAssignment::new(&Topology::default(), 0, true) };
-            GroupView {
-                group: ids[group],
-                target: RestoreTarget::Latest,
-                timeline_ms: 0,
-                unix_ms,
-                assignment,
-            }
+            latest_view(group as u8, unix_ms, assignment)
         };
         for (first, other_ms, is_possible) in
             [(1, 9, true), (1, 5, true), (0, 9, true), (0, 5, false)]

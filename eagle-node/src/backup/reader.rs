@@ -159,7 +159,8 @@ impl Read for SnapshotDownload<'_> {
 /// What a segment records.
 pub(super) enum ReplayEvent<'a> {
     Write(&'a RecordedWrite<'a>),
-    Receipt(MigrationReceipt<'a>),
+    /// With the time of its record.
+    Receipt(MigrationReceipt<'a>, u64),
     Slots(SlotAssignment),
     Definitions(IndexDefinitions),
     Users(SharedUsers),
@@ -261,7 +262,7 @@ impl WriteScanner {
             } else if is_keyword(name, "PING") {
                 is_in_split = request == SPLIT_MULTI_BEGIN;
                 let receipt = args.next().and_then(MigrationReceipt::parse);
-                receipt.map_or(Ok(()), |receipt| visit(ReplayEvent::Receipt(receipt)))?;
+                receipt.map_or(Ok(()), |it| visit(ReplayEvent::Receipt(it, record.unix_ms)))?;
             } else if is_keyword(name, "SELECT") {
                 db = args.next().and_then(parse_u64).ok_or_else(invalid)?;
             } else if !["PUBLISH", "SPUBLISH", "REPLCONF"].iter().any(|it| is_keyword(name, it)) {

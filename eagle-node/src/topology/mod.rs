@@ -17,6 +17,7 @@ mod apply;
 mod balance;
 mod definitions;
 mod domains;
+mod ended_imports;
 mod entry;
 mod group;
 mod id;
@@ -39,6 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     definitions::{DefinitionsTooLarge, IndexDefinitions},
     domains::{FailureDomain, GroupConcentration, VoterConcentration},
+    ended_imports::EndedImports,
     entry::{SlotNumber, TopologyEntry, TopologyError, TopologyProposal},
     group::ReplicaGroup,
     id::{GroupId, MigrationId, NodeId},
@@ -74,6 +76,8 @@ pub struct Topology {
     /// Slots that are migrating key by key.
     #[serde(rename = "moving")]
     key_migrations: BTreeMap<u16, KeyMigration>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    ended_imports: BTreeMap<GroupId, EndedImports>,
     /// The search index definitions.
     #[serde(default, skip_serializing_if = "IndexDefinitions::are_new")]
     definitions: IndexDefinitions,

@@ -4,6 +4,9 @@
 //! streams are restored to unrelated points. **The `DEL` applies only if the importer's restore
 //! reaches the point in its [receipt](crate::cluster::migration::receipt).** Both are of the
 //! importer, so no two clocks are compared. The restored nodes repair keys that both have.
+//!
+//! A slot that was closed and opened again counts as open all along, unless the importer's restore
+//! has the [end of that import](crate::topology::EndedImports), and so all of its keys.
 
 use std::{borrow::Cow, collections::BTreeMap, slice};
 
@@ -33,8 +36,8 @@ type QualifiedKey = (u64, Vec<u8>);
 /// The keys that a source has migrated, and that the restores of its importers lack.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// The exact positions of their deletions, and the points of their receipts.
-    deletions: AHashMap<QualifiedKey, (StreamPosition, BackupPoint)>,
+    /// The exact positions of their deletions, and whether the importer's restore has the move.
+    deletions: AHashMap<QualifiedKey, (StreamPosition, bool)>,
     /// The slots from which it may have moved such keys before its oldest snapshot.
     pub(super) unchecked: SlotSet,
     /// There are some, although a receipt would show that the importer has those keys.
@@ -75,12 +78,25 @@ fn own_position(write: &RecordedWrite<'_>) -> StreamPosition {
 
 /// The restore of the other group of an open slot.
 #[derive(Clone, Copy, Debug)]
-struct ReceiverRestore {
+struct ReceiverRestore<'a> {
     group: GroupId,
-    end: BackupPoint,
+    view: Option<&'a GroupView>,
     /// Otherwise it has no keys of the slot.
     has_slot: bool,
     is_owner: bool,
+}
+
+impl ReceiverRestore<'_> {
+    fn includes(&self, point: BackupPoint, recorded_ms: u64) -> bool {
+        self.view.is_some_and(|view| view.includes(point, recorded_ms))
+    }
+
+    /// Whether it may lack keys of a slot that have moved before the source's assignment.
+    fn may_lack_moves(&self, slot: SlotId, source: &SlotAssignment) -> bool {
+        let version = self.view.map_or(0, |view| view.assignment.topology_version);
+        source.migrating.contains(slot)
+            || !self.is_owner && source.import_ended_at(self.group, slot) > Some(version)
+    }
 }
 
 /// Finds the keys that each group of a plan must keep. Fails if no restore would have a moved key,
@@ -102,8 +118,8 @@ pub(super) fn keep_migrated_keys(
             let owner = shares.iter().find(|it| imports.contains(slot) && it.owned.contains(slot));
             let group = *exports.get(&slot.get()).or(owner.map(|it| &it.group))?;
             let has_slot = shares.iter().any(|it| it.group == group && it.importing.contains(slot));
-            let end = view_of(group).map(GroupView::end).unwrap_or_default();
-            Some((slot, ReceiverRestore { group, end, has_slot, is_owner: owner.is_some() }))
+            let (view, is_owner) = (view_of(group), owner.is_some());
+            Some((slot, ReceiverRestore { group, view, has_slot, is_owner }))
         };
         let mut receivers = BTreeMap::from_iter(share.importing.iter().filter_map(receiver));
         if receivers.is_empty() {
@@ -121,11 +137,7 @@ pub(super) fn keep_migrated_keys(
         part.kept = MoveScanner::read(reader, catalog, view, &receivers)?;
         part.kept.unchecked = part.kept.unchecked.without(&imports);
         part.kept.may_lack_keys = view.assignment.has_receipts && !part.kept.unchecked.is_empty();
-        let mut deletions = part.kept.deletions.iter();
-        if part.kept.is_flushed
-            || deletions
-                .any(|((_, key), (_, point))| point.precedes(receivers[&SlotId::of(key)].end))
-        {
+        if part.kept.is_flushed || part.kept.deletions.values().any(|(_, is_moved)| *is_moved) {
             return Err(BackupError::NotCovered(format!(
                 "The backups disagree on the keys that group {} was migrating. Choose another time",
                 view.group
@@ -137,10 +149,10 @@ pub(super) fn keep_migrated_keys(
 
 /// Reads the stream of a source, up to the target of its restore.
 struct MoveScanner<'a> {
-    receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
-    /// The importer's point for each key that it moves, and the transaction that has deleted it.
-    /// That may delete the key several times, of which the last is the move.
-    receipts: AHashMap<QualifiedKey, (BackupPoint, Option<StreamPosition>)>,
+    receivers: &'a BTreeMap<SlotId, ReceiverRestore<'a>>,
+    /// For each key that it moves: whether the importer's restore has that, and the transaction
+    /// that has deleted it. That may delete the key several times, of which the last is the move.
+    receipts: AHashMap<QualifiedKey, (bool, Option<StreamPosition>)>,
     /// Its own slots that are open, while the stream has no receipts, as in 0.4.0.
     open_without_receipts: SlotSet,
     group: GroupId,
@@ -153,16 +165,16 @@ impl<'a> MoveScanner<'a> {
         reader: BackupReader<'_>,
         catalog: &BackupCatalog,
         view: &GroupView,
-        receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
+        receivers: &'a BTreeMap<SlotId, ReceiverRestore<'a>>,
     ) -> Result<KeptKeys, BackupError> {
-        let slots = receivers.keys().copied().collect();
         let mut chains = catalog.chains_for(Some(view.group), view.target)?.into_iter();
         let scan = |chain| Self::read_chain(reader, chain, view, receivers);
         let mut kept = scan(chains.next().expect("there is one"))?;
         if !kept.unchecked.is_empty() {
             let mut chosen = None;
             for chain in chains {
-                let is_closed = open_at_start(reader, &chain, &slots).is_ok_and(|it| it.is_empty());
+                let is_closed =
+                    open_at_start(reader, &chain, receivers).is_ok_and(|it| it.is_empty());
                 chosen = Some(chain);
                 if is_closed {
                     break;
@@ -181,9 +193,9 @@ impl<'a> MoveScanner<'a> {
         reader: BackupReader<'_>,
         mut chain: RestoreChain,
         &GroupView { group, target, .. }: &GroupView,
-        receivers: &'a BTreeMap<SlotId, ReceiverRestore>,
+        receivers: &'a BTreeMap<SlotId, ReceiverRestore<'a>>,
     ) -> Result<KeptKeys, BackupError> {
-        let unchecked = open_at_start(reader, &chain, &receivers.keys().copied().collect())?;
+        let unchecked = open_at_start(reader, &chain, receivers)?;
         let mut scanner = Self {
             receivers,
             group,
@@ -196,7 +208,7 @@ impl<'a> MoveScanner<'a> {
             match event {
                 ReplayEvent::Slots(assignment) => scanner.add_assignment(assignment),
                 ReplayEvent::Write(write) => scanner.add_write(write),
-                ReplayEvent::Receipt(receipt) => scanner.add_receipt(&receipt),
+                ReplayEvent::Receipt(receipt, unix_ms) => scanner.add_receipt(&receipt, unix_ms),
                 _ => {}
             }
             Ok(())
@@ -217,12 +229,12 @@ impl<'a> MoveScanner<'a> {
         self.kept.unchecked = self.kept.unchecked.iter().filter(is_current).collect();
         // What an importer has received in an earlier migration may have been deleted there.
         if self.receivers.keys().any(|slot| !migrating.contains(*slot)) {
-            self.kept.deletions.retain(|(_, key), (_, point)| {
+            self.kept.deletions.retain(|(_, key), (_, is_moved)| {
                 let slot = SlotId::of(key);
                 let receiver = self.receivers[&slot];
                 // A slot that has left its restored owner returns later with all its keys.
                 let returns = !receiver.is_owner && !owned.is_some_and(|it| it.contains(slot));
-                migrating.contains(slot) || !point.precedes(receiver.end) && !returns
+                migrating.contains(slot) || !*is_moved && !returns
             });
         }
         self.kept.is_flushed &= !self.kept.deletions.is_empty();
@@ -234,14 +246,16 @@ impl<'a> MoveScanner<'a> {
     fn add_receipt(
         &mut self,
         &MigrationReceipt { slot, group, point, db, ref keys }: &MigrationReceipt<'_>,
+        recorded_ms: u64,
     ) {
         // That of another group belongs to an earlier migration.
         let Some(receiver) = self.receivers.get(&slot).filter(|it| it.group == group) else {
             return;
         };
-        self.receipts.extend(keys.iter().map(|key| ((db, key.to_vec()), (point, None))));
+        let is_moved = receiver.includes(point, recorded_ms);
+        self.receipts.extend(keys.iter().map(|key| ((db, key.to_vec()), (is_moved, None))));
         // The importer then has the earlier keys too.
-        if receiver.has_slot && point.precedes(receiver.end) && self.kept.unchecked.contains(slot) {
+        if receiver.has_slot && is_moved && self.kept.unchecked.contains(slot) {
             self.kept.unchecked = self.kept.unchecked.without(&[slot].into_iter().collect());
         }
     }
@@ -257,25 +271,26 @@ impl<'a> MoveScanner<'a> {
             if !write.has_name("DEL") {
                 continue;
             }
-            let received = self.receipts.get_mut(&key).and_then(|(point, transaction)| {
-                (*transaction.get_or_insert(write.position) == write.position).then_some(*point)
+            let received = self.receipts.get_mut(&key).and_then(|(is_moved, transaction)| {
+                (*transaction.get_or_insert(write.position) == write.position).then_some(*is_moved)
             });
-            let assumed = self.open_without_receipts.contains(slot);
-            let assumed = assumed.then(|| BackupPoint::at(write.unix_ms + ASSUMED_SKEW_MS));
-            if let Some(point) = received.or(assumed)
-                && !(receiver.has_slot && point.precedes(receiver.end))
+            let assumed = self.open_without_receipts.contains(slot).then(|| {
+                receiver.includes(BackupPoint::at(write.unix_ms + ASSUMED_SKEW_MS), write.unix_ms)
+            });
+            if let Some(is_moved) = received.or(assumed)
+                && !(receiver.has_slot && is_moved)
             {
-                self.kept.deletions.insert(key, (own_position(write), point));
+                self.kept.deletions.insert(key, (own_position(write), is_moved));
             }
         }
     }
 }
 
-/// Those of these slots that were open at the snapshot of a chain.
+/// The slots whose receivers may lack keys that have moved before the snapshot of a chain.
 fn open_at_start(
     reader: BackupReader<'_>,
     chain: &RestoreChain,
-    slots: &SlotSet,
+    receivers: &BTreeMap<SlotId, ReceiverRestore<'_>>,
 ) -> Result<SlotSet, BackupError> {
     let (timeline, sequence) = (chain.snapshot.name.timeline, chain.snapshot.name.sequence);
     let mut first = SegmentSpan { timeline, sequences: sequence..sequence + 1 };
@@ -283,9 +298,11 @@ fn open_at_start(
     let mut open = None;
     replay(reader, &[first], RestoreTarget::Latest, &mut |event| {
         if let ReplayEvent::Slots(assignment) = event {
-            open.get_or_insert_with(|| slots.without(&slots.without(&assignment.migrating)));
+            let slots =
+                receivers.iter().filter(|(slot, it)| it.may_lack_moves(**slot, &assignment));
+            open.get_or_insert_with(|| slots.map(|(slot, _)| *slot).collect());
         }
         Ok(())
     })?;
-    Ok(open.unwrap_or_else(|| slots.clone()))
+    Ok(open.unwrap_or_else(|| receivers.keys().copied().collect()))
 }

@@ -15,14 +15,6 @@ impl BackupPoint {
     pub(crate) fn at(unix_ms: u64) -> Self {
         Self { timeline_ms: 0, unix_ms }
     }
-
-    /// Whether a restore that ends there includes it. Two timelines may have different clocks.
-    pub(crate) fn precedes(self, end: Self) -> bool {
-        match self.timeline_ms {
-            0 => self.unix_ms < end.unix_ms,
-            timeline_ms => (timeline_ms, self.unix_ms) < (end.timeline_ms, end.unix_ms),
-        }
-    }
 }
 
 /// How far this node's backup has got.

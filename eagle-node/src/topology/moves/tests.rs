@@ -74,6 +74,27 @@ fn only_the_current_attempt_can_be_committed() {
 }
 
 #[test]
+fn an_ended_import_is_recorded_until_its_keys_are_owned_or_deleted() {
+    // It outlasts a further import. An atomic migration begins by deleting them.
+    let slot = crate::topology::SlotNumber(SlotId::new(SLOT).expect("a slot"));
+    let open = TopologyEntry::SlotImporting { slot, importer: id(2), from: id(1) };
+    let close = TopologyEntry::SlotStable { slot, node: id(2) };
+    let assign =
+        TopologyEntry::SlotAssign { slots: slots([SLOT]), from: Some(id(1)), to: Some(id(2)) };
+    for end in [vec![assign], vec![close.clone(), begin(1, 2), attempt(1, 2)]] {
+        let mut topology = two_groups();
+        topology.feature_version = crate::release::FeatureVersion::NEWEST;
+        apply(&mut topology, [open.clone(), close.clone()]);
+        let version = topology.version();
+        apply(&mut topology, [open.clone()]);
+        let ended = &topology.ended_imports()[&group(2)];
+        assert_eq!((&ended.slots, ended.version), (&slots([SLOT]), version));
+        assert!(apply(&mut topology, end).iter().all(Result::is_ok));
+        assert!(topology.ended_imports().is_empty());
+    }
+}
+
+#[test]
 fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
     // By any method. Leftovers are recorded until they are deleted, and the record is stored.
     let mut topology = two_groups();

@@ -1,6 +1,6 @@
 //! The backup of a cluster, whose groups are restored one by one or together.
 
-use std::{net::SocketAddr, sync::Arc, thread};
+use std::{net::SocketAddr, path::Path, sync::Arc, thread};
 
 use eagle_node::backup::format_time;
 use eagle_shard::slot::SlotId;
@@ -243,21 +243,56 @@ fn assert_keeps_moved_keys(crashes: bool) {
         // The operator gives up, and begins again.
         run(source, "CLUSTER SETSLOT 3300 STABLE");
         run(target, "CLUSTER SETSLOT 3300 STABLE");
+        take_snapshot(source);
         run(target, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")));
         run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
         run(source, "SET f later");
     }
     drop(nodes.map(|node| stop(node, "TERM")));
-    let found = store.lines("find", &["RESTORE"]);
-    let importer = found[0].split('/').next().expect("a group");
-    std::fs::remove_dir_all(store.folder().join(importer)).unwrap();
-    std::fs::rename(early.path().join(importer), store.folder().join(importer)).unwrap();
+    replace_importer(&store, early.path());
 
     let live = ServerProcess::eagledb(&[]);
     store.lines("restore", &["--into", &live.address().to_string()]);
     let has_key = |key: &str| call(live.address(), &format!("EXISTS {key}")) == "Integer(1)";
     let existing = ["{b}moved", "f", "{b}consumed", "{b}deleted"].map(has_key);
     assert_eq!(existing, [true, !crashes, false, crashes]);
+}
+
+#[test]
+fn an_importer_keeps_the_keys_that_stable_has_left_if_its_source_has_opened_the_slot_again() {
+    // The importer's backup ends while the slot is closed. No write of the source is left out.
+    let store = TestStore::new();
+    let nodes = form_cluster(&format!("--backup-url {}", store.url), "ok");
+    let [source, target] = nodes.each_ref().map(ServerProcess::address);
+    let open = || {
+        run(target, &format!("CLUSTER SETSLOT 3300 IMPORTING {}", call(source, "CLUSTER MYID")));
+        run(source, &format!("CLUSTER SETSLOT 3300 MIGRATING {}", call(target, "CLUSTER MYID")));
+    };
+    run(source, "SET {b}moved 1");
+    open();
+    run(source, &format!("MIGRATE 127.0.0.1 {} {{b}}moved 0 60000", target.port()));
+    run(source, "CLUSTER SETSLOT 3300 STABLE");
+    run(target, "CLUSTER SETSLOT 3300 STABLE");
+    take_snapshot(source);
+    await_write(target, "a");
+    let early = new_dir();
+    copy_dir(&store.folder(), early.path());
+    open();
+    run(source, "SET f later");
+    drop(nodes.map(|node| stop(node, "TERM")));
+    replace_importer(&store, early.path());
+
+    let live = ServerProcess::eagledb(&[]);
+    store.lines("restore", &["--into", &live.address().to_string()]);
+    assert_eq!(call(live.address(), "EXISTS {b}moved f"), "Integer(2)");
+}
+
+/// Replaces the backup of the group that has received keys with that in an earlier copy.
+fn replace_importer(store: &TestStore, early: &Path) {
+    let found = store.lines("find", &["RESTORE"]);
+    let importer = found[0].split('/').next().expect("a group");
+    std::fs::remove_dir_all(store.folder().join(importer)).unwrap();
+    std::fs::rename(early.join(importer), store.folder().join(importer)).unwrap();
 }
 
 #[test]

@@ -35,12 +35,16 @@ struct ClusterHistory {
     settled_groups: usize,
     owners: [usize; 2],
     version: u64,
+    /// The slots of which each group has keys from an import that has ended, and its last version.
+    ended_imports: [(BTreeSet<usize>, u64); 3],
     records: [Vec<Record>; 3],
     /// Those of 0.4.0 have none, and need clocks that agree within a second.
     has_receipts: bool,
     cluster_id: u64,
     /// The start of each group's timeline, as receipts name it.
     timelines_ms: [u64; 3],
+    /// The start of the one that it uploads.
+    uploaded_ms: [u64; 3],
 }
 
 impl ClusterHistory {
@@ -53,10 +57,12 @@ impl ClusterHistory {
             settled_groups: rng.usize(2..=3),
             owners: [0, rng.usize(..2)],
             version: 0,
+            ended_imports: Default::default(),
             records: Default::default(),
             has_receipts: skew_ms_max > 1000 || rng.bool(),
             cluster_id: 1,
             timelines_ms: [START_MS; 3],
+            uploaded_ms: [START_MS; 3],
             rng,
         };
         history.publish(None);
@@ -76,7 +82,7 @@ impl ClusterHistory {
     /// The first slot has its keys, and is open from the first group to the second. Clocks agree.
     fn with_open_slot() -> Self {
         let mut history = Self::generate(0);
-        (history.records, history.skews_ms) = Default::default();
+        (history.records, history.skews_ms, history.ended_imports) = Default::default();
         (history.settled_groups, history.owners, history.has_receipts) = (3, [0, 0], true);
         history.now_ms = START_MS;
         history.publish(None);
@@ -123,6 +129,12 @@ impl ClusterHistory {
         }
     }
 
+    /// Closes the first slot by `SETSLOT STABLE`, while it migrates to the second group.
+    fn end_import(&mut self) {
+        self.ended_imports[1] = ([SLOTS[0].0].into(), self.version + 1);
+        self.publish(None);
+    }
+
     fn move_key(&mut self, key: &str, source: usize, importer: usize) {
         self.send_key(key, source, importer);
         self.write(source, &format!("DEL {key}"));
@@ -151,7 +163,12 @@ impl ClusterHistory {
             (!ranges.is_empty()).then(|| (group_id(group), json!(ranges)))
         });
         let importers = open.map(|(slot, group)| (slot.to_string(), json!(group_id(group))));
+        let ended = self.ended_imports.iter().enumerate().map(|(group, (slots, version))| {
+            let slots = Vec::from_iter(slots.iter().map(|slot| [slot; 2]));
+            (group_id(group), json!({"slots": slots, "version": version}))
+        });
         let assignment = json!({
+            "ended_imports": Map::from_iter(ended),
             "owners": Map::from_iter(owners),
             "migrating": Vec::from_iter(open.map(|(slot, _)| [slot; 2])),
             "importers": Map::from_iter(importers),
@@ -186,10 +203,11 @@ impl ClusterHistory {
     fn upload(&self, ends_ms: [u64; 3]) -> TestStore {
         let store = TestStore::new();
         for (group, end_ms) in ends_ms.into_iter().enumerate() {
-            let timeline = format!("{}/{START_MS}-00000001", group_id(group));
+            let start_ms = self.uploaded_ms[group];
+            let timeline = format!("{}/{start_ms}-00000001", group_id(group));
             let dir = store.folder().join(&timeline);
             fs::create_dir_all(&dir).expect("a folder");
-            fs::write(dir.join(format!("0000000000-{START_MS}.rdb")), EMPTY_SNAPSHOT)
+            fs::write(dir.join(format!("0000000000-{start_ms}.rdb")), EMPTY_SNAPSHOT)
                 .expect("a file");
             let name = format!("{timeline}/0000000000-{end_ms}.segment");
             let mut records = self.records[group].clone();
@@ -362,13 +380,42 @@ fn a_later_migration_of_the_slot_is_no_receipt() {
 
 #[test]
 fn a_receipt_of_a_later_timeline_is_not_restored_whatever_its_time() {
-    // The importer's successor has a clock that is behind, and uploads nothing.
+    // The importer's successor has a clock that is behind, and uploads nothing. Its timeline may
+    // even seem to begin before the restored one.
+    for (timeline_ms, lead_ms) in [(FIRST_MIGRATION_MS, 5000), (START_MS - 1, 1)] {
+        let mut history = ClusterHistory::with_open_slot();
+        let end_ms = history.now_ms + lead_ms;
+        history.timelines_ms[1] = timeline_ms;
+        history.move_key(SLOTS[0].1[0], 0, 1);
+        history.records[1].pop();
+        history.assert_keeps_keys(1, end_ms);
+    }
+}
+
+#[test]
+fn a_slot_that_is_opened_again_has_its_keys_wherever_the_importer_ends() {
+    // Each attempt moves one key. The source is restored to the end of the second.
+    let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+    history.move_key(keys[0], 0, 1);
+    history.end_import();
+    history.publish(Some((slot, 1)));
+    history.move_key(keys[1], 0, 1);
+    let times_ms = history.records[1].iter().map(|record| record.1 + 1);
+    times_ms.for_each(|end_ms| history.assert_keeps_keys(1, end_ms));
+}
+
+#[test]
+fn a_cluster_that_was_restored_to_before_its_replacement_has_the_latest_data() {
+    // The third group has replaced the others, knows none of them, and keeps uploading.
     let mut history = ClusterHistory::with_open_slot();
-    let end_ms = history.now_ms + 5000;
-    history.timelines_ms[1] = history.now_ms;
-    history.move_key(SLOTS[0].1[0], 0, 1);
-    history.records[1].pop();
-    history.assert_keeps_keys(1, end_ms);
+    let alone = json!({"owners": {group_id(2): [[3300, 3300]]}, "migrating": [], "cluster_id": 7});
+    history.settled_groups = 2;
+    history.publish(None);
+    history.records[2] = vec![(SLOTS_RECORD, START_MS, alone.to_string().into_bytes())];
+    history.uploaded_ms[2] -= 1;
+    let ends_ms = [90_000, 90_000, 95_000].map(|ms| START_MS + ms);
+    let (dir, printed) = history.upload(ends_ms).restore_dir(&[]);
+    check_restore(dir.path(), &printed);
 }
 
 #[test]
