@@ -460,7 +460,7 @@ impl Core {
         self.ongoing.has_run_since_commit
             || !self.sessions.backlog.is_empty()
             || !self.peers.unserved_messages.is_empty()
-            || !self.ongoing.finished_fan_outs.is_empty()
+            || self.has_local_messages()
             || self.has_sliced_command()
             || tiering::has_work(self)
             || !self.ongoing.offload_garbage.is_empty()
@@ -470,7 +470,6 @@ impl Core {
             || self.ongoing.keyspace_events.has_due()
             || self.ongoing.tracking.has_lost_slots()
             || self.can_serve_blocked()
-            || !self.peers.links[self.id.index()].outbox.is_empty()
             || self.engine.background_due
             || sync_round::has_work(&self.engine)
             || self.engine.draining && !self.engine.are_transactions_stable()
@@ -502,8 +501,10 @@ impl Core {
             self.idle.deadline_us(self.engine.shard.log_position()),
             self.sessions.lingering.front().map(|(_, until_us)| *until_us),
             self.sessions.moves.poll_us,
+            ongoing.memory_retry_us,
         ];
-        timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
+        let first_us = timers.iter().fold(u64::MAX, |first, us| first.min(us.unwrap_or(u64::MAX)));
+        (first_us < u64::MAX).then_some(first_us)
     }
 
     /// Background work is due: the runtime may send [`CoreEvent::Background`].

@@ -199,6 +199,9 @@ impl BlockedClients {
     /// Marks keys as ready for the clients that can now claim an idle entry.
     #[inline]
     pub(crate) fn signal_claimable(&mut self, mono_us: u64) {
+        if self.claimable_us.is_empty() {
+            return;
+        }
         let due = self.claimable_us.iter().filter(|(_, due_us)| **due_us <= mono_us);
         for waiter_id in due.map(|(waiter_id, _)| *waiter_id).collect::<Vec<_>>() {
             self.claimable_us.remove(&waiter_id);

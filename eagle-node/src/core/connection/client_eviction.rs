@@ -65,13 +65,23 @@ impl CoreClientMemory {
 
     /// Updates the accounting for a session's current memory.
     pub(crate) fn account(&mut self, session: &mut Session, client_memory: &ClientMemory) {
+        self.account_bytes(session, session.memory(), client_memory);
+    }
+
+    /// The same, if the caller has [`Session::memory`] already.
+    pub(crate) fn account_bytes(
+        &mut self,
+        session: &mut Session,
+        memory: usize,
+        client_memory: &ClientMemory,
+    ) {
         if self.limit == 0 {
             return;
         }
         // A large write of the primary must not disconnect the clients of its replicas.
         let is_counted =
             session.close_state != CloseState::Closed && !session.options.source.is_replayed();
-        let bytes = if is_counted { session.memory() as u64 } else { 0 };
+        let bytes = if is_counted { memory as u64 } else { 0 };
         let shared_bytes = if is_counted { session.shared_reply_bytes() as u64 } else { 0 };
         let class =
             (is_counted && !session.options.no_evict).then(|| size_class_of(bytes + shared_bytes));

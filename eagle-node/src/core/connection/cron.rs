@@ -77,11 +77,12 @@ impl Core {
                 continue;
             };
             session.lists.is_touched = false;
+            let total = session.memory();
             // Bytes in the log are accounted for by the shard.
-            let memory = session.memory() - session.bytes_streamed_to_log();
+            let memory = total - session.bytes_streamed_to_log();
             let before = std::mem::replace(&mut session.accounting.accounted_memory, memory);
             self.metrics.session_bytes = self.metrics.session_bytes + memory as u64 - before as u64;
-            self.sessions.client_memory.account(session, &self.shared.client_memory);
+            self.sessions.client_memory.account_bytes(session, total, &self.shared.client_memory);
             self.sessions.scheduler.classify_session(session);
             session.turn = TurnUsage::default();
             if session.shared_reply_bytes() > 0 {

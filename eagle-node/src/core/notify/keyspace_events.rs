@@ -301,11 +301,17 @@ impl Core {
         self.handle_local_events();
     }
 
+    #[inline]
     pub(super) fn handle_local_events(&mut self) {
         while !self.ongoing.keyspace_events.local_events.is_empty() {
-            let own = std::mem::take(&mut self.ongoing.keyspace_events.local_events);
-            self.handle_peer_events(self.id, &own);
+            self.take_local_events();
         }
+    }
+
+    #[inline(never)]
+    fn take_local_events(&mut self) {
+        let own = std::mem::take(&mut self.ongoing.keyspace_events.local_events);
+        self.handle_peer_events(self.id, &own);
     }
 
     /// Publishes the events and messages that are next, and resumes the clients that await them.

@@ -354,13 +354,16 @@ impl Core {
 
     /// At the end of a turn, invalidates all keys after a flush, and sends the changed keys to
     /// `BCAST` clients.
+    #[inline]
     pub(crate) fn flush_invalidations(&mut self) {
-        let changed = std::mem::take(&mut self.ongoing.tracking.changed);
-        let is_flushed = std::mem::take(&mut self.ongoing.tracking.invalidates_all);
-        if changed.is_empty() && !is_flushed {
-            return;
+        if self.ongoing.tracking.invalidates_all || !self.ongoing.tracking.changed.is_empty() {
+            self.send_turn_invalidations();
         }
-        if is_flushed {
+    }
+
+    fn send_turn_invalidations(&mut self) {
+        let changed = std::mem::take(&mut self.ongoing.tracking.changed);
+        if std::mem::take(&mut self.ongoing.tracking.invalidates_all) {
             let mut clients: Vec<ConnId> = self.ongoing.tracking.clients.iter().copied().collect();
             clients.compact_sort_by_key(|conn| conn.index);
             let all = Invalidation::new(&[]);

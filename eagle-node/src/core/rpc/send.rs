@@ -232,6 +232,9 @@ impl Core {
     pub(crate) fn flush_links(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.engine.commit_before_output();
         self.peers.large_bytes_in_turn = 0;
+        if self.peers.links.active().next().is_none() {
+            return;
+        }
         let first = actions.messages.len();
         self.peers.links.flush(|to, link| {
             if to == self.id {

@@ -697,7 +697,21 @@ impl Core {
     /// Serves this core's requests to itself, and passes the replies of finished multi-core
     /// commands to their sessions, until nothing is left. A thread that has borrowed the core
     /// leaves that to the core's own thread.
+    #[inline]
     pub(crate) fn drain_local_messages(&mut self, now: TurnTime) {
+        if self.has_local_messages() {
+            self.serve_local_messages(now);
+        }
+    }
+
+    /// Whether [`Self::drain_local_messages`] has work.
+    #[inline]
+    pub(crate) fn has_local_messages(&self) -> bool {
+        !self.ongoing.finished_fan_outs.is_empty()
+            || !self.peers.links[self.id.index()].outbox.is_empty()
+    }
+
+    fn serve_local_messages(&mut self, now: TurnTime) {
         while !self.is_on_borrower_thread {
             if let Some(own) = self.peers.links[self.id.index()].outbox.take() {
                 self.on_message(self.id, own, now);
