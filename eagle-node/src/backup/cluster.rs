@@ -4,6 +4,7 @@
 //! Each group records the owners as it knows them, and groups learn of a change at different times.
 //! The plan for a restore gives each slot to one group that had its keys.
 
+mod closed_slots;
 mod open_slots;
 
 use std::{
@@ -26,7 +27,7 @@ use super::{
     store::SegmentSpan,
 };
 use crate::{
-    cluster::restored::RestoredSlots,
+    cluster::{migration::receipt::MigrationReceipt, restored::RestoredSlots},
     shared::replication::backup::BackupPoint,
     topology::{EndedImports, GroupId, SlotSet, Topology},
 };
@@ -82,6 +83,11 @@ impl SlotAssignment {
         self.ended_imports.get(&group).filter(|it| it.slots.contains(slot)).map(|it| it.version)
     }
 
+    /// Whether the other is a later state of the same cluster.
+    fn precedes(&self, other: &Self) -> bool {
+        self.cluster_id == other.cluster_id && self.topology_version < other.topology_version
+    }
+
     /// Whether a group owns or imports slots.
     fn has_member(&self, group: GroupId) -> bool {
         self.owners.contains_key(&group) || !self.imports_of(group).is_empty()
@@ -111,7 +117,8 @@ impl GroupView {
         let (chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
         let unix_ms = if let RestoreTarget::Time(at) = target { at } else { chain.until_ms };
         let timeline_ms = chain.timeline.start_ms;
-        read_assignments(reader, chain, target, &mut |last| {
+        read_backwards(reader, chain, target, &mut |event| {
+            let SlotEvent::Assignment(last) = event else { return true };
             found = Some(last);
             false
         })?;
@@ -139,7 +146,8 @@ impl GroupView {
         let mut is_later = self.assignment.topology_version > version;
         if is_later {
             let chain = catalog.chains_for(Some(self.group), self.target)?.pop().expect("a chain");
-            read_assignments(reader, chain, self.target, &mut |assignment| {
+            read_backwards(reader, chain, self.target, &mut |event| {
+                let SlotEvent::Assignment(assignment) = event else { return true };
                 is_later = assignment.topology_version > version
                     && assignment.cluster_id == self.assignment.cluster_id;
                 if is_later {
@@ -217,14 +225,29 @@ impl GroupView {
         }
     }
 
-    /// The slots that it has stopped importing, and that their owner has opened to it again since.
+    /// The slots of which it has been left with keys, or was the source, and that their owner has
+    /// opened to it since.
     fn reopened_by(&self, owner: &Self, owned: &SlotSet) -> SlotSet {
-        let (own, other) = (&self.assignment, &owner.assignment);
-        let is_later =
-            own.cluster_id == other.cluster_id && own.topology_version < other.topology_version;
+        let (own, own_slots) = (&self.assignment, self.slots_of(self.group));
+        let is_later = own.precedes(&owner.assignment);
         let exports = owner.exports(owned).into_iter().filter(|it| is_later && it.1 == self.group);
-        let exports = exports.filter_map(|(slot, _)| SlotId::new(slot));
-        exports.filter(|slot| own.import_ended_at(self.group, *slot).is_some()).collect()
+        let has_keys = |slot: &SlotId| {
+            own.import_ended_at(self.group, *slot).is_some()
+                || own.migrating.contains(*slot) && own_slots.contains(*slot)
+        };
+        exports.filter_map(|(slot, _)| SlotId::new(slot)).filter(has_keys).collect()
+    }
+
+    /// Moves its target to a later time. That does not make it newer than the other views.
+    fn advance(
+        &mut self,
+        reader: BackupReader<'_>,
+        catalog: &BackupCatalog,
+        unix_ms: u64,
+    ) -> Result<(), BackupError> {
+        let later = Self::read(reader, catalog, self.group, RestoreTarget::Time(unix_ms))?;
+        *self = Self { unix_ms: self.unix_ms, ..later };
+        Ok(())
     }
 
     fn slots_of(&self, group: GroupId) -> SlotSet {
@@ -254,12 +277,24 @@ impl GroupView {
     }
 }
 
-/// Calls `visit` with the assignments before a target, the last one first, while it returns true.
-fn read_assignments(
+/// What a stream says about slots.
+enum SlotEvent {
+    Assignment(SlotAssignment),
+    /// A receipt, and the time of its record.
+    Move {
+        slot: SlotId,
+        group: GroupId,
+        point: BackupPoint,
+        recorded_ms: u64,
+    },
+}
+
+/// Calls `visit` with the events before a target, the last one first, while it returns true.
+fn read_backwards(
     reader: BackupReader<'_>,
     mut chain: RestoreChain,
     target: RestoreTarget,
-    visit: &mut dyn FnMut(SlotAssignment) -> bool,
+    visit: &mut dyn FnMut(SlotEvent) -> bool,
 ) -> Result<(), BackupError> {
     if let RestoreTarget::Time(at) = target {
         reader.store.narrow_span(&mut chain.segments, &(0..=at))?;
@@ -273,8 +308,12 @@ fn read_assignments(
         let (mut found, until) =
             (Vec::new(), if nth == 0 { target } else { RestoreTarget::Latest });
         replay(reader, &[segment], until, &mut |event| {
-            if let ReplayEvent::Slots(assignment) = event {
-                found.push(assignment);
+            match event {
+                ReplayEvent::Slots(assignment) => found.push(SlotEvent::Assignment(assignment)),
+                ReplayEvent::Receipt(MigrationReceipt { slot, group, point, .. }, recorded_ms) => {
+                    found.push(SlotEvent::Move { slot, group, point, recorded_ms });
+                }
+                _ => {}
             }
             Ok(())
         })?;
@@ -313,8 +352,9 @@ pub(crate) fn plan_cluster(
         |error: &BackupError| views.is_empty() || !matches!(error, BackupError::NotCovered(_));
     errors.into_iter().filter_map(Result::err).find(is_fatal).map_or(Ok(()), Err)?;
     remove_abandoned_groups(catalog, &mut views);
+    check_one_cluster(&views)?;
     backdate_replaced_groups(&mut views);
-    complete_imports(reader, catalog, &mut views)?;
+    let completed = complete_imports(reader, catalog, &mut views);
     let Some(newest) = views.first() else { return Ok(Vec::new()) };
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
     let members: Vec<_> =
@@ -323,7 +363,7 @@ pub(crate) fn plan_cluster(
         read(**group)?;
     }
     let ends = views.iter().filter(|view| members.contains(&&view.group)).map(|view| view.unix_ms);
-    let plan = assign_slots(&views).and_then(|mut plan| {
+    let plan = completed.and_then(|()| assign_slots(&views)).and_then(|mut plan| {
         open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan).map(|()| plan)
     });
     let is_unsafe = |plan: &[GroupRestore]| plan.iter().any(|part| part.kept.may_lack_keys);
@@ -383,27 +423,46 @@ fn changed_time_warning(
     ))
 }
 
-/// A group that a restore has left out may keep uploading. It is abandoned once another cluster has
-/// given its slots to others. That cluster has a group that it knows, or one that has begun later
-/// and was running until about the same time.
+/// A group that a restore has left out may keep uploading. It is abandoned once a group that it
+/// knows belongs to another cluster, which has given its slots to others.
 fn remove_abandoned_groups(catalog: &BackupCatalog, views: &mut Vec<GroupView>) {
     let is_abandoned = |view: &&GroupView| {
         let start_ms = catalog.of_group(Some(view.group)).map(|it| it.id.start_ms).min();
         views.iter().any(|other| {
             let SlotAssignment { cluster_id, .. } = other.assignment;
-            let is_successor = other.timeline_ms > view.timeline_ms
-                && other.unix_ms.saturating_add(CONCURRENT_MS) >= view.unix_ms;
             // A backup that has ended before the two met has another ID too.
             cluster_id != 0
                 && cluster_id != view.assignment.cluster_id
                 && Some(other.unix_ms) > start_ms
-                && (view.assignment.has_member(other.group) || is_successor)
+                && view.assignment.has_member(other.group)
                 && !other.assignment.has_member(view.group)
                 && view.slots_of(view.group).without(&other.assigned_slots()).is_empty()
         })
     };
     let abandoned = Vec::from_iter(views.iter().filter(is_abandoned).map(|view| view.group));
     views.retain(|view| !abandoned.contains(&view.group));
+}
+
+/// Fails if groups of two clusters were uploading the same slots at about the same time. Only the
+/// operator knows which of them counts.
+fn check_one_cluster(views: &[GroupView]) -> Result<(), BackupError> {
+    let is_rival = |(view, other): &(&GroupView, &GroupView)| {
+        let (ids, slots) =
+            ([view, other].map(|it| it.assignment.cluster_id), view.slots_of(view.group));
+        (1..ids[1]).contains(&ids[0])
+            && view.timeline_ms.max(other.timeline_ms) < view.unix_ms.min(other.unix_ms)
+            && view.unix_ms.abs_diff(other.unix_ms) <= CONCURRENT_MS
+            && !view.assignment.has_member(other.group)
+            && !other.assignment.has_member(view.group)
+            && slots.without(&other.slots_of(other.group)) != slots
+    };
+    let mut pairs = views.iter().flat_map(|view| views.iter().map(move |other| (view, other)));
+    let Some((view, other)) = pairs.find(is_rival) else { return Ok(()) };
+    Err(BackupError::NotCovered(format!(
+        "The groups {} and {} belong to two clusters that both write to this backup. Stop the \
+         wrong one, and move the folders of its groups out of the backup",
+        view.group, other.group
+    )))
 }
 
 /// A group that has lost its slots while it was unreachable may keep uploading. Its view is no
@@ -427,7 +486,7 @@ fn backdate_replaced_groups(views: &mut [GroupView]) {
 }
 
 /// Sorts the views, and advances each group to the end of the imports that another has seen
-/// committed. If a group's clock is ahead, it has recorded their keys with later times.
+/// committed or closed. If a group's clock is ahead, it has recorded their keys with later times.
 fn complete_imports(
     reader: BackupReader<'_>,
     catalog: &BackupCatalog,
@@ -439,16 +498,33 @@ fn complete_imports(
         let version = views[0].assignment.topology_version;
         // The caller reports a failed assignment.
         let plan = assign_slots(views).unwrap_or_default();
-        for RestoredSlots { group, owned, .. } in plan.into_iter().filter_map(|part| part.slots) {
-            let Some(view) = views.iter_mut().find(|view| view.group == group) else { continue };
-            let gained = owned.without(&view.slots_of(group));
+        let shares = Vec::from_iter(plan.into_iter().filter_map(|part| part.slots));
+        for RestoredSlots { group, owned, .. } in &shares {
+            let Some(view) = views.iter_mut().find(|view| view.group == *group) else { continue };
+            let gained = owned.without(&view.slots_of(*group));
             if !gained.is_empty()
                 && let Some(end_ms) = view.import_end_ms(reader, catalog, &gained, version)?
             {
-                let later = GroupView::read(reader, catalog, group, RestoreTarget::Time(end_ms))?;
-                (view.target, view.assignment) = (later.target, later.assignment);
+                view.advance(reader, catalog, end_ms)?;
                 has_changed = true;
             }
+        }
+        if has_changed {
+            continue;
+        }
+        let missing = closed_slots::missing_moves(reader, catalog, views, &shares)?;
+        for view in views.iter_mut() {
+            let Some(&(point, recorded_ms)) = missing.get(&view.group) else { continue };
+            if matches!(view.target, RestoreTarget::Time(at) if at <= point.unix_ms) {
+                view.advance(reader, catalog, point.unix_ms + 1)?;
+            }
+            if !view.includes(point, recorded_ms) {
+                return Err(BackupError::NotCovered(format!(
+                    "The backup of group {} lacks keys that were moved to it. Choose another time",
+                    view.group
+                )));
+            }
+            has_changed = true;
         }
     }
     Ok(())

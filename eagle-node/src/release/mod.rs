@@ -130,11 +130,6 @@ impl FeatureVersion {
         self.formats().cluster >= 4
     }
 
-    /// Whether the topology records the imports that have ended without a change of owner.
-    pub(crate) fn allows_ended_imports(self) -> bool {
-        self.formats().cluster >= 4
-    }
-
     /// Whether nodes tell each other of lost pub/sub messages.
     pub(crate) fn allows_loss_notices(self) -> bool {
         self.formats().cluster >= 4

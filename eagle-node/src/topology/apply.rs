@@ -26,11 +26,11 @@ impl Topology {
         {
             return rejection.clone().map_or(Ok(()), Err);
         }
-        let imports = self.open_imports();
+        let open = self.open_slot_groups();
         let result = self.apply_entry(&proposal.entry);
         // Drops atomic migrations whose slots have changed owner, or whose groups are gone.
         self.prune_migrations();
-        self.update_ended_imports(&imports);
+        self.update_ended_imports(&open);
         for (number, group) in self.groups.iter_mut().filter(|(_, group)| group.never_owned_slots) {
             group.never_owned_slots = !self.slots.has_any(*number);
         }

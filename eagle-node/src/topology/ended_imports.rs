@@ -1,7 +1,10 @@
 //! The key-by-key imports that have ended without a change of owner, as by `SETSLOT STABLE`.
 //!
 //! As in Redis, the importer keeps what it has received, and serves it when the slot is opened to
-//! it again. A restore must know of such keys, however long ago they were moved.
+//! it again. So does a source from which `redis-cli --cluster fix` takes the slot. A restore must
+//! know of such keys, however long ago they were moved.
+//!
+//! No entry depends on this record, so it need not wait for the feature version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,20 +29,18 @@ impl Topology {
         &self.ended_imports
     }
 
-    /// The slots that groups are importing key by key.
-    pub(super) fn open_imports(&self) -> BTreeSet<(GroupId, SlotId)> {
-        let imports = self.key_migrations().filter_map(|(slot, migration)| {
-            Some((self.group_of(migration.importing?.0)?.id, slot))
+    /// The groups that share the keys of each open slot.
+    pub(super) fn open_slot_groups(&self) -> BTreeSet<(GroupId, SlotId)> {
+        let nodes = self.key_migrations().flat_map(|(slot, migration)| {
+            let source = migration.migrating_to.and(self.owner(slot));
+            migration.importing.map(|it| it.0).into_iter().chain(source).map(move |it| (it, slot))
         });
-        imports.collect()
+        nodes.filter_map(|(node, slot)| Some((self.group_of(node)?.id, slot))).collect()
     }
 
-    /// Records which of the imports from before an entry it has ended. A record lasts until its
+    /// Records which of those groups an entry has left with keys. A record lasts until its
     /// group owns the slot, or is about to delete the keys.
     pub(super) fn update_ended_imports(&mut self, before: &BTreeSet<(GroupId, SlotId)>) {
-        if !self.feature_version.allows_ended_imports() {
-            return;
-        }
         let may_keep_keys = |group, slot| {
             self.primary_of(group).is_some_and(|primary| {
                 self.owner(slot) != Some(primary)
@@ -47,7 +48,7 @@ impl Topology {
             })
         };
         let mut all = self.ended_imports.clone();
-        for &(group, slot) in before.difference(&self.open_imports()) {
+        for &(group, slot) in before.difference(&self.open_slot_groups()) {
             if may_keep_keys(group, slot) {
                 let ended = all.entry(group).or_default();
                 ended.slots = ended.slots.with(&[slot].into_iter().collect());

@@ -93,7 +93,9 @@ impl ReceiverRestore<'_> {
 
     /// Whether it may lack keys of a slot that have moved before the source's assignment.
     fn may_lack_moves(&self, slot: SlotId, source: &SlotAssignment) -> bool {
-        let version = self.view.map_or(0, |view| view.assignment.topology_version);
+        let known = self.view.map(|view| &view.assignment);
+        let known = known.filter(|known| known.cluster_id == source.cluster_id);
+        let version = known.map_or(0, |known| known.topology_version);
         source.migrating.contains(slot)
             || !self.is_owner && source.import_ended_at(self.group, slot) > Some(version)
     }

@@ -83,7 +83,6 @@ fn an_ended_import_is_recorded_until_its_keys_are_owned_or_deleted() {
         TopologyEntry::SlotAssign { slots: slots([SLOT]), from: Some(id(1)), to: Some(id(2)) };
     for end in [vec![assign], vec![close.clone(), begin(1, 2), attempt(1, 2)]] {
         let mut topology = two_groups();
-        topology.feature_version = crate::release::FeatureVersion::NEWEST;
         apply(&mut topology, [open.clone(), close.clone()]);
         let version = topology.version();
         apply(&mut topology, [open.clone()]);

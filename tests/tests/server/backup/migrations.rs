@@ -43,8 +43,6 @@ struct ClusterHistory {
     cluster_id: u64,
     /// The start of each group's timeline, as receipts name it.
     timelines_ms: [u64; 3],
-    /// The start of the one that it uploads.
-    uploaded_ms: [u64; 3],
 }
 
 impl ClusterHistory {
@@ -62,7 +60,6 @@ impl ClusterHistory {
             has_receipts: skew_ms_max > 1000 || rng.bool(),
             cluster_id: 1,
             timelines_ms: [START_MS; 3],
-            uploaded_ms: [START_MS; 3],
             rng,
         };
         history.publish(None);
@@ -203,11 +200,10 @@ impl ClusterHistory {
     fn upload(&self, ends_ms: [u64; 3]) -> TestStore {
         let store = TestStore::new();
         for (group, end_ms) in ends_ms.into_iter().enumerate() {
-            let start_ms = self.uploaded_ms[group];
-            let timeline = format!("{}/{start_ms}-00000001", group_id(group));
+            let timeline = format!("{}/{START_MS}-00000001", group_id(group));
             let dir = store.folder().join(&timeline);
             fs::create_dir_all(&dir).expect("a folder");
-            fs::write(dir.join(format!("0000000000-{start_ms}.rdb")), EMPTY_SNAPSHOT)
+            fs::write(dir.join(format!("0000000000-{START_MS}.rdb")), EMPTY_SNAPSHOT)
                 .expect("a file");
             let name = format!("{timeline}/0000000000-{end_ms}.segment");
             let mut records = self.records[group].clone();
@@ -405,17 +401,56 @@ fn a_slot_that_is_opened_again_has_its_keys_wherever_the_importer_ends() {
 }
 
 #[test]
-fn a_cluster_that_was_restored_to_before_its_replacement_has_the_latest_data() {
+fn keys_that_are_moved_to_their_owner_are_kept_whichever_clock_is_ahead() {
+    // The first group sends the rest after the change of owner, as in `redis-cli --cluster fix`.
+    // No client can read that key until the slot is open again, so no restore ends before that.
+    let generate = |skews_ms| {
+        let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+        history.skews_ms = skews_ms;
+        history.move_key(keys[0], 0, 1);
+        let open_ms = history.now_ms + 1;
+        (history.owners[0], history.ended_imports[0]) = (1, ([slot].into(), history.version + 1));
+        history.publish(None);
+        history.publish(Some((slot, 0)));
+        let reopened_ms = history.now_ms + 1;
+        history.move_key(keys[1], 0, 1);
+        history.publish(None);
+        (history.upload([START_MS + 60_000; 3]), [open_ms, reopened_ms, history.now_ms + 1])
+    };
+    let (_, times_ms) = generate([0; 3]);
+    for [first_ms, second_ms] in times_ms.iter().flat_map(|a| times_ms.map(|b| [*a, b])) {
+        let until_ms = first_ms.max(second_ms);
+        let (store, _) = generate([until_ms - first_ms, until_ms - second_ms, 0]);
+        let (dir, printed) = store.restore_dir(&["--until", &format_time(until_ms)]);
+        check_restore(dir.path(), &printed);
+    }
+}
+
+#[test]
+fn a_key_that_is_moved_back_after_stable_is_kept() {
+    // The owner's backup ends in the second attempt, and the importer's after it is undone.
+    let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+    history.move_key(keys[0], 0, 1);
+    history.end_import();
+    history.publish(Some((slot, 1)));
+    let end_ms = history.now_ms + 1;
+    history.move_key(keys[0], 1, 0);
+    history.end_import();
+    history.assert_keeps_keys(0, end_ms);
+}
+
+#[test]
+fn a_backup_to_which_two_clusters_write_is_refused() {
     // The third group has replaced the others, knows none of them, and keeps uploading.
     let mut history = ClusterHistory::with_open_slot();
     let alone = json!({"owners": {group_id(2): [[3300, 3300]]}, "migrating": [], "cluster_id": 7});
     history.settled_groups = 2;
     history.publish(None);
     history.records[2] = vec![(SLOTS_RECORD, START_MS, alone.to_string().into_bytes())];
-    history.uploaded_ms[2] -= 1;
-    let ends_ms = [90_000, 90_000, 95_000].map(|ms| START_MS + ms);
-    let (dir, printed) = history.upload(ends_ms).restore_dir(&[]);
-    check_restore(dir.path(), &printed);
+    let (dir, ends_ms) =
+        (TempDir::new().unwrap(), [90_000, 90_000, 95_000].map(|ms| START_MS + ms));
+    let (code, printed) = history.upload(ends_ms).tool("restore", &[dir.path().to_str().unwrap()]);
+    assert!(code == 1 && printed.contains("two clusters"), "{printed}");
 }
 
 #[test]
