@@ -669,8 +669,9 @@ impl<'a> WorldServers<'a> {
             self.hosts[index].calls.disarm();
             self.disarm_marks(index);
         }
-        for line in std::mem::take(&mut self.undo) {
-            self.all().try_for_each(|index| self.insist(index, &line))?;
+        let undo = std::mem::take(&mut self.undo);
+        for line in &undo {
+            self.all().try_for_each(|index| self.insist(index, line))?;
         }
         let mut ready_for = None;
         wait_for(|| {
@@ -691,6 +692,11 @@ impl<'a> WorldServers<'a> {
             if is_late { Err(failure) } else { Ok(Err(failure)) }
         })?;
         self.trace("all are ready");
+        // A group keeps its setting if each node was a replica when it got the change.
+        for line in undo.iter().filter(|line| line.starts_with("CONFIG SET")) {
+            let primary = self.primary();
+            self.insist(primary, line)?;
+        }
         self.keeps_shards = false;
         // They must not outlast the round, since they delay its audits.
         self.lock_holders.drain(..).for_each(|mut holder| drop(holder.read()));
