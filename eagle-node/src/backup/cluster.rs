@@ -342,8 +342,19 @@ pub(crate) fn plan_cluster(
     catalog: &BackupCatalog,
     target: RestoreTarget,
 ) -> Result<Vec<GroupRestore>, BackupError> {
-    let read =
-        |group| GroupView::read(reader, catalog, group, snapshot_before(catalog, group, target));
+    let read = |group| {
+        let view =
+            GroupView::read(reader, catalog, group, snapshot_before(catalog, group, target))?;
+        match (view.target, target) {
+            // It has a stream, which a crash has cut off at the snapshot.
+            (RestoreTarget::Time(at), RestoreTarget::Time(wanted))
+                if at != wanted && view.assignment.has_receipts =>
+            {
+                GroupView::read(reader, catalog, group, target)
+            }
+            _ => Ok(view),
+        }
+    };
     let (views, errors): (Vec<_>, Vec<_>) =
         catalog.groups().into_iter().flatten().map(read).partition(Result::is_ok);
     let mut views: Vec<_> = views.into_iter().flatten().collect();

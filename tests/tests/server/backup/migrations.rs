@@ -440,6 +440,18 @@ fn a_key_that_is_moved_back_after_stable_is_kept() {
 }
 
 #[test]
+fn a_stream_that_ends_at_its_snapshot_covers_no_later_time() {
+    // Only a backup without a stream stands for the times up to its next snapshot.
+    let mut history = ClusterHistory::with_open_slot();
+    history.records[2].truncate(1);
+    history.records[2][0].1 = 0;
+    let store = history.upload([START_MS + 60_000, START_MS + 60_000, START_MS]);
+    let (dir, until) = (TempDir::new().unwrap(), format_time(FIRST_MIGRATION_MS));
+    let (code, printed) = store.tool("restore", &[dir.path().to_str().unwrap(), "--until", &until]);
+    assert!(code == 1 && printed.contains("not cover"), "{printed}");
+}
+
+#[test]
 fn a_backup_to_which_two_clusters_write_is_refused() {
     // The third group has replaced the others, knows none of them, and keeps uploading.
     let mut history = ClusterHistory::with_open_slot();
