@@ -232,7 +232,8 @@ fn change_dir(it: &mut WorldServers<'_>) -> RuleResult {
 fn restore_snapshot(it: &mut WorldServers<'_>) -> RuleResult {
     let Some((kept_before, lost_after)) = save(it) else { return it.excuse("SAVE") };
     it.await_burst();
-    let keeps_pools = it.rng.u8(..3) == 0 && !it.recipe.has("indexes");
+    // Dictionaries and the options of `FT.CONFIG` survive a flush, and count as data.
+    let keeps_pools = it.rng.u8(..3) == 0 && !it.recipe.has_any("indexes inspection");
     for line in ["ACL DELUSER app", "FLUSHALL", "FUNCTION FLUSH"].iter().filter(|_| keeps_pools) {
         it.insist(0, line)?;
     }
