@@ -10,6 +10,7 @@ mod open_slots;
 use std::{
     cmp::{Ordering, Reverse},
     collections::BTreeMap,
+    ops::RangeInclusive,
 };
 
 use eagle_resp::OwnedArgs;
@@ -27,7 +28,7 @@ use super::{
     store::SegmentSpan,
 };
 use crate::{
-    cluster::{migration::receipt::MigrationReceipt, restored::RestoredSlots},
+    cluster::restored::RestoredSlots,
     shared::replication::backup::BackupPoint,
     topology::{EndedImports, GroupId, SlotSet, Topology},
 };
@@ -117,8 +118,7 @@ impl GroupView {
         let (chain, mut found) = (catalog.chains_for(Some(group), target)?.remove(0), None);
         let unix_ms = if let RestoreTarget::Time(at) = target { at } else { chain.until_ms };
         let timeline_ms = chain.timeline.start_ms;
-        read_backwards(reader, chain, target, &mut |event| {
-            let SlotEvent::Assignment(last) = event else { return true };
+        read_assignments(reader, chain, target, &mut |last| {
             found = Some(last);
             false
         })?;
@@ -146,8 +146,7 @@ impl GroupView {
         let mut is_later = self.assignment.topology_version > version;
         if is_later {
             let chain = catalog.chains_for(Some(self.group), self.target)?.pop().expect("a chain");
-            read_backwards(reader, chain, self.target, &mut |event| {
-                let SlotEvent::Assignment(assignment) = event else { return true };
+            read_assignments(reader, chain, self.target, &mut |assignment| {
                 is_later = assignment.topology_version > version
                     && assignment.cluster_id == self.assignment.cluster_id;
                 if is_later {
@@ -160,20 +159,23 @@ impl GroupView {
         Ok(if is_later { slots.clone() } else { closed })
     }
 
-    /// The time that includes its last write to these slots before it learns that it owns them.
-    /// `None` if its target does. Another group has seen the commit, in this topology version.
+    /// The time that includes its last write to these slots before it learns that it owns them, in
+    /// one of these topology versions. `None` if its target does. Another group has seen the last.
     fn import_end_ms(
         &self,
         reader: BackupReader<'_>,
         catalog: &BackupCatalog,
         gained: &SlotSet,
-        version: u64,
+        versions: RangeInclusive<u64>,
     ) -> Result<Option<u64>, BackupError> {
         let RestoreTarget::Time(from_ms) = self.target else { return Ok(None) };
         let mut span = catalog.chains_for(Some(self.group), self.target)?.remove(0).segments;
         let (timeline, end) = (span.timeline, span.sequences.end);
         reader.store.narrow_span(&mut span, &(from_ms..=from_ms))?;
         let (mut end_ms, mut has_commit) = (None, false);
+        // If a former owner was left with keys, only that record shows whether it still has some.
+        let needs_commit =
+            *versions.start() > 0 && !gained.without(&self.slots_of(self.group)).is_empty();
         for sequence in span.sequences.start..end {
             let segment = SegmentSpan { timeline, sequences: sequence..sequence + 1 };
             reader.read_segments(&[segment], |name, bytes| {
@@ -186,8 +188,11 @@ impl GroupView {
                     if record.kind == RecordKind::Slots {
                         let next: SlotAssignment = record.parse_json(name)?;
                         let owned = next.owners.get(&self.group);
-                        has_commit = next.topology_version > version
-                            || owned.is_some_and(|owned| gained.without(owned).is_empty());
+                        has_commit = next.topology_version > *versions.end()
+                            || versions.contains(&next.topology_version)
+                                && owned.is_some_and(|owned| gained.without(owned).is_empty());
+                        end_ms =
+                            end_ms.max((has_commit && needs_commit).then_some(record.unix_ms + 1));
                     }
                     scanner.scan(record, |write| {
                         if write.keys().into_iter().any(|key| gained.contains(SlotId::of(key))) {
@@ -225,29 +230,17 @@ impl GroupView {
         }
     }
 
-    /// The slots of which it has been left with keys, or was the source, and that their owner has
-    /// opened to it since.
+    /// The slots of which it has been left with keys, and that their owner has opened to it since.
     fn reopened_by(&self, owner: &Self, owned: &SlotSet) -> SlotSet {
         let (own, own_slots) = (&self.assignment, self.slots_of(self.group));
         let is_later = own.precedes(&owner.assignment);
         let exports = owner.exports(owned).into_iter().filter(|it| is_later && it.1 == self.group);
         let has_keys = |slot: &SlotId| {
             own.import_ended_at(self.group, *slot).is_some()
-                || own.migrating.contains(*slot) && own_slots.contains(*slot)
+                || own_slots.contains(*slot)
+                    && owner.assignment.import_ended_at(self.group, *slot).is_some()
         };
         exports.filter_map(|(slot, _)| SlotId::new(slot)).filter(has_keys).collect()
-    }
-
-    /// Moves its target to a later time. That does not make it newer than the other views.
-    fn advance(
-        &mut self,
-        reader: BackupReader<'_>,
-        catalog: &BackupCatalog,
-        unix_ms: u64,
-    ) -> Result<(), BackupError> {
-        let later = Self::read(reader, catalog, self.group, RestoreTarget::Time(unix_ms))?;
-        *self = Self { unix_ms: self.unix_ms, ..later };
-        Ok(())
     }
 
     fn slots_of(&self, group: GroupId) -> SlotSet {
@@ -277,24 +270,12 @@ impl GroupView {
     }
 }
 
-/// What a stream says about slots.
-enum SlotEvent {
-    Assignment(SlotAssignment),
-    /// A receipt, and the time of its record.
-    Move {
-        slot: SlotId,
-        group: GroupId,
-        point: BackupPoint,
-        recorded_ms: u64,
-    },
-}
-
-/// Calls `visit` with the events before a target, the last one first, while it returns true.
-fn read_backwards(
+/// Calls `visit` with the assignments before a target, the last one first, while it returns true.
+fn read_assignments(
     reader: BackupReader<'_>,
     mut chain: RestoreChain,
     target: RestoreTarget,
-    visit: &mut dyn FnMut(SlotEvent) -> bool,
+    visit: &mut dyn FnMut(SlotAssignment) -> bool,
 ) -> Result<(), BackupError> {
     if let RestoreTarget::Time(at) = target {
         reader.store.narrow_span(&mut chain.segments, &(0..=at))?;
@@ -308,12 +289,8 @@ fn read_backwards(
         let (mut found, until) =
             (Vec::new(), if nth == 0 { target } else { RestoreTarget::Latest });
         replay(reader, &[segment], until, &mut |event| {
-            match event {
-                ReplayEvent::Slots(assignment) => found.push(SlotEvent::Assignment(assignment)),
-                ReplayEvent::Receipt(MigrationReceipt { slot, group, point, .. }, recorded_ms) => {
-                    found.push(SlotEvent::Move { slot, group, point, recorded_ms });
-                }
-                _ => {}
+            if let ReplayEvent::Slots(assignment) = event {
+                found.push(assignment);
             }
             Ok(())
         })?;
@@ -370,9 +347,8 @@ pub(crate) fn plan_cluster(
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
     let members: Vec<_> =
         owners.keys().chain(importers.iter().flat_map(BTreeMap::values)).collect();
-    for group in members.iter().filter(|group| views.iter().all(|view| view.group != ***group)) {
-        read(**group)?;
-    }
+    let mut unread = members.iter().filter(|group| views.iter().all(|view| view.group != ***group));
+    let completed = unread.try_for_each(|group| read(**group).map(drop)).and(completed);
     let ends = views.iter().filter(|view| members.contains(&&view.group)).map(|view| view.unix_ms);
     let plan = completed.and_then(|()| assign_slots(&views)).and_then(|mut plan| {
         open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan).map(|()| plan)
@@ -509,33 +485,22 @@ fn complete_imports(
         let version = views[0].assignment.topology_version;
         // The caller reports a failed assignment.
         let plan = assign_slots(views).unwrap_or_default();
-        let shares = Vec::from_iter(plan.into_iter().filter_map(|part| part.slots));
-        for RestoredSlots { group, owned, .. } in &shares {
-            let Some(view) = views.iter_mut().find(|view| view.group == *group) else { continue };
-            let gained = owned.without(&view.slots_of(*group));
+        for RestoredSlots { group, owned, .. } in plan.into_iter().filter_map(|part| part.slots) {
+            let Some(at) = views.iter().position(|view| view.group == group) else { continue };
+            let (returned, first) = closed_slots::returned_slots(views, &views[at], &owned);
+            let view = &mut views[at];
+            if !returned.is_empty() && !matches!(view.target, RestoreTarget::Time(_)) {
+                return Err(view.ends_before_import(&returned));
+            }
+            let gained = owned.without(&view.slots_of(group)).with(&returned);
+            let versions = first..=version.max(first);
             if !gained.is_empty()
-                && let Some(end_ms) = view.import_end_ms(reader, catalog, &gained, version)?
+                && let Some(end_ms) = view.import_end_ms(reader, catalog, &gained, versions)?
             {
-                view.advance(reader, catalog, end_ms)?;
+                let later = GroupView::read(reader, catalog, group, RestoreTarget::Time(end_ms))?;
+                (view.target, view.assignment) = (later.target, later.assignment);
                 has_changed = true;
             }
-        }
-        if has_changed {
-            continue;
-        }
-        let missing = closed_slots::missing_moves(reader, catalog, views, &shares)?;
-        for view in views.iter_mut() {
-            let Some(&(point, recorded_ms)) = missing.get(&view.group) else { continue };
-            if matches!(view.target, RestoreTarget::Time(at) if at <= point.unix_ms) {
-                view.advance(reader, catalog, point.unix_ms + 1)?;
-            }
-            if !view.includes(point, recorded_ms) {
-                return Err(BackupError::NotCovered(format!(
-                    "The backup of group {} lacks keys that were moved to it. Choose another time",
-                    view.group
-                )));
-            }
-            has_changed = true;
         }
     }
     Ok(())

@@ -39,10 +39,11 @@ impl Topology {
     }
 
     /// Records which of those groups an entry has left with keys. A record lasts until its
-    /// group owns the slot, or is about to delete the keys.
+    /// group owns the slot, or is about to delete the keys. It outlasts the group, because that may
+    /// be removed just after it has sent them to the owner.
     pub(super) fn update_ended_imports(&mut self, before: &BTreeSet<(GroupId, SlotId)>) {
         let may_keep_keys = |group, slot| {
-            self.primary_of(group).is_some_and(|primary| {
+            self.primary_of(group).is_none_or(|primary| {
                 self.owner(slot) != Some(primary)
                     && !self.leftover_slots_of(primary).is_some_and(|it| it.0.contains(slot))
             })

@@ -414,13 +414,15 @@ fn keys_that_are_moved_to_their_owner_are_kept_whichever_clock_is_ahead() {
         history.publish(Some((slot, 0)));
         let reopened_ms = history.now_ms + 1;
         history.move_key(keys[1], 0, 1);
+        history.ended_imports[0].1 = history.version + 1;
         history.publish(None);
         (history.upload([START_MS + 60_000; 3]), [open_ms, reopened_ms, history.now_ms + 1])
     };
     let (_, times_ms) = generate([0; 3]);
-    for [first_ms, second_ms] in times_ms.iter().flat_map(|a| times_ms.map(|b| [*a, b])) {
-        let until_ms = first_ms.max(second_ms);
-        let (store, _) = generate([until_ms - first_ms, until_ms - second_ms, 0]);
+    for nth in 0..27 {
+        let reached_ms = [1, 3, 9].map(|divisor| times_ms[nth / divisor % 3]);
+        let until_ms = reached_ms.into_iter().max().expect("three");
+        let (store, _) = generate(reached_ms.map(|at_ms| until_ms - at_ms));
         let (dir, printed) = store.restore_dir(&["--until", &format_time(until_ms)]);
         check_restore(dir.path(), &printed);
     }
@@ -437,6 +439,21 @@ fn a_key_that_is_moved_back_after_stable_is_kept() {
     history.move_key(keys[0], 1, 0);
     history.end_import();
     history.assert_keeps_keys(0, end_ms);
+}
+
+#[test]
+fn a_former_owner_keeps_no_key_of_a_slot_that_is_about_to_return_to_it() {
+    // Its backup ends in the first migration. A client deletes a key after that.
+    let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+    let end_ms = history.now_ms + 1;
+    keys.iter().for_each(|key| history.move_key(key, 0, 1));
+    history.owners[0] = 1;
+    history.publish(None);
+    history.write(1, "DEL {b}0");
+    history.publish(Some((slot, 0)));
+    let (dir, _) =
+        history.upload([end_ms, history.now_ms + 1, history.now_ms + 1]).restore_dir(&[]);
+    assert!(!RestoredGroup::read(&dir.path().join("0")).keys.contains(keys[0]));
 }
 
 #[test]
