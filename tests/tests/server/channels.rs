@@ -236,14 +236,22 @@ fn a_transaction_gets_its_messages_from_before_it_has_unsubscribed() {
 
 #[test]
 fn a_transaction_gets_the_events_of_its_writes_while_it_is_subscribed() {
-    // Only the second write lies between the two changes.
-    let node = node_with_events("E$");
-    let mut client = RawClient::connect(node.address());
-    let lines = "SET a 1\r\nSUBSCRIBE __keyevent@0__:set\r\nSET b 1\r\nUNSUBSCRIBE\r\nSET c 1";
-    client.write(format!("MULTI\r\n{lines}\r\nEXEC\r\nPING\r\n").as_bytes()).expect("it reads");
-    (0..7).for_each(|_| drop(client.reply().expect("a reply")));
-    assert_eq!(next(&mut client), ["message", "b"]);
-    assert_eq!(text(&client.reply().expect("a reply")), "PONG");
+    // Only the second write lies between the two changes. The first may run on another core.
+    for lends in ["yes", "no"] {
+        let options = ["--shards", "4", "--notify-keyspace-events", "E$", "--lend-cores", lends];
+        let node = ServerProcess::eagledb(&options);
+        let mut client = RawClient::connect(node.address());
+        for nth in 0..20 {
+            let lines = format!(
+                "MULTI\r\nSET a{nth} 1\r\nSUBSCRIBE __keyevent@0__:set\r\nSET b 1\r\n\
+                 UNSUBSCRIBE\r\nSET c{nth} 1\r\nEXEC\r\nPING\r\n"
+            );
+            client.write(lines.as_bytes()).expect("it reads");
+            (0..7).for_each(|_| drop(client.reply().expect("a reply")));
+            assert_eq!(next(&mut client), ["message", "b"]);
+            assert_eq!(text(&client.reply().expect("a reply")), "PONG");
+        }
+    }
 }
 
 #[test]

@@ -39,6 +39,9 @@ impl Core {
         {
             return flow;
         }
+        if self.waits_to_subscribe(session, row.spec) {
+            return DispatchFlow::Wait;
+        }
         if row.spec.flags.contains(CommandFlags::DENYOOM) && self.is_out_of_memory(session) {
             return session.reply_error(WriteRefusal::Memory.line());
         }

@@ -18,6 +18,7 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     keyspace::change::{ChangedFields, EventClass, KeyChange, KeyEvent},
     shard::Shard,
+    spec::{CommandGroup, CommandSpec},
 };
 use smallvec::SmallVec;
 
@@ -205,17 +206,31 @@ impl Core {
     /// order although they run on several shards. If so, stops the session.
     #[inline]
     pub(crate) fn waits_for_event_order(&mut self, session: &mut Session) -> bool {
-        let is_exec = session.transaction.as_ref().is_some_and(|it| it.is_exec());
-        if !is_exec || !session.replies.has_pending_effects() {
-            return false;
-        }
-        let classes = self.ongoing.keyspace_events.notify_flags.classes();
-        let of_commands = classes - EventClass::EXPIRED - EventClass::EVICTED;
-        let waits = !of_commands.is_empty() && self.publishes_events();
+        let waits = self.may_precede_events(session) && self.publishes_events();
         if waits {
             session.stop_reason = StopReason::AwaitsReplies;
         }
         waits
+    }
+
+    /// The same for a change of subscriptions, which may add the first subscriber.
+    pub(crate) fn waits_to_subscribe(&self, session: &mut Session, spec: &CommandSpec) -> bool {
+        let waits = spec.group == CommandGroup::PubSub
+            && spec.allowed_when_subscribed
+            && self.may_precede_events(session);
+        if waits {
+            session.stop_reason = StopReason::AwaitsReplies;
+        }
+        waits
+    }
+
+    /// Whether the earlier commands of a session's `EXEC` may still cause events.
+    #[inline]
+    fn may_precede_events(&self, session: &Session) -> bool {
+        let classes = || self.ongoing.keyspace_events.notify_flags.classes();
+        session.transaction.as_ref().is_some_and(|it| it.is_exec())
+            && session.replies.has_pending_effects()
+            && !(classes() - EventClass::EXPIRED - EventClass::EVICTED).is_empty()
     }
 
     /// Whether a client may get keyspace events.
