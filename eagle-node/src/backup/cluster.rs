@@ -347,8 +347,9 @@ pub(crate) fn plan_cluster(
     let SlotAssignment { owners, importers, .. } = &newest.assignment;
     let members: Vec<_> =
         owners.keys().chain(importers.iter().flat_map(BTreeMap::values)).collect();
-    let mut unread = members.iter().filter(|group| views.iter().all(|view| view.group != ***group));
-    let completed = unread.try_for_each(|group| read(**group).map(drop)).and(completed);
+    for group in members.iter().filter(|group| views.iter().all(|view| view.group != ***group)) {
+        read(**group)?;
+    }
     let ends = views.iter().filter(|view| members.contains(&&view.group)).map(|view| view.unix_ms);
     let plan = completed.and_then(|()| assign_slots(&views)).and_then(|mut plan| {
         open_slots::keep_migrated_keys(reader, catalog, &views, &mut plan).map(|()| plan)

@@ -6,6 +6,8 @@
 
 use std::iter::repeat;
 
+use eagle_shard::slot::SlotId;
+
 use super::GroupView;
 use crate::topology::SlotSet;
 
@@ -16,20 +18,24 @@ pub(super) fn returned_slots(
     owned: &SlotSet,
 ) -> (SlotSet, u64) {
     let (known, mut slots, mut version) = (&owner.assignment, SlotSet::default(), 0);
+    let known_slots = owner.slots_of(owner.group);
     let later = views.iter().map(|view| &view.assignment).filter(|it| known.precedes(it));
     for (later, (&sender, ended)) in later.flat_map(|it| repeat(it).zip(&it.ended_imports)) {
-        if ended.version <= known.topology_version {
+        if ended.version <= known.topology_version || !known.has_receipts {
             continue;
         }
-        let mut lacking = owned.without(&owner.slots_of(owner.group));
-        // Otherwise the slot is open in both restores, so the sender keeps the keys.
-        if !views
-            .iter()
-            .any(|it| it.group == sender && it.assignment.topology_version < ended.version)
-        {
-            lacking = lacking.with(&known.imports_of(sender));
-        }
-        let is_returned = |slot: &_| owned.contains(*slot) && lacking.contains(*slot);
+        let of_sender = views.iter().find(|view| view.group == sender).map(|it| &it.assignment);
+        // The owner's own deletions show what a first import has got (`open_slots`).
+        let is_closed_later = |slot| {
+            known.import_ended_at(sender, slot).is_some()
+                && known.imports_of(sender).contains(slot)
+                && of_sender.is_none_or(|it| {
+                    it.topology_version >= ended.version && !it.imports_of(sender).contains(slot)
+                })
+        };
+        let is_returned = |slot: &SlotId| {
+            owned.contains(*slot) && (!known_slots.contains(*slot) || is_closed_later(*slot))
+        };
         let returned: SlotSet = ended.slots.iter().filter(is_returned).collect();
         if !returned.is_empty() {
             // While the sender is still at work, the owner must know that, so that both keep keys.

@@ -137,7 +137,10 @@ pub(super) fn keep_migrated_keys(
             }
         }
         part.kept = MoveScanner::read(reader, catalog, view, &receivers)?;
-        part.kept.unchecked = part.kept.unchecked.without(&imports);
+        // A group that was left with keys may be sending them to their owner.
+        let is_first = |slot: &SlotId| view.assignment.import_ended_at(view.group, *slot).is_none();
+        part.kept.unchecked =
+            part.kept.unchecked.without(&imports.iter().filter(is_first).collect());
         part.kept.may_lack_keys = view.assignment.has_receipts && !part.kept.unchecked.is_empty();
         if part.kept.is_flushed || part.kept.deletions.values().any(|(_, is_moved)| *is_moved) {
             return Err(BackupError::NotCovered(format!(
@@ -223,10 +226,12 @@ impl<'a> MoveScanner<'a> {
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
         let owned = owners.get(&self.group);
+        // `redis-cli --cluster fix` takes a slot from its owner for a moment, without giving it away.
+        let has_left = |slot| owners.iter().any(|(id, it)| *id != self.group && it.contains(slot));
         // Earlier moves matter to an owner until the slot leaves it, also after STABLE.
         let is_current = |slot: &SlotId| match self.receivers[slot].is_owner {
             true => migrating.contains(*slot),
-            false => owned.is_some_and(|owned| owned.contains(*slot)),
+            false => !has_left(*slot),
         };
         self.kept.unchecked = self.kept.unchecked.iter().filter(is_current).collect();
         // What an importer has received in an earlier migration may have been deleted there.
@@ -235,7 +240,7 @@ impl<'a> MoveScanner<'a> {
                 let slot = SlotId::of(key);
                 let receiver = self.receivers[&slot];
                 // A slot that has left its restored owner returns later with all its keys.
-                let returns = !receiver.is_owner && !owned.is_some_and(|it| it.contains(slot));
+                let returns = !receiver.is_owner && has_left(slot);
                 migrating.contains(slot) || !*is_moved && !returns
             });
         }

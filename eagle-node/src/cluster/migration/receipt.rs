@@ -86,7 +86,14 @@ impl SlotMigrator {
         let Some(view) = self.shared.cluster.view() else { return true };
         if std::mem::replace(&mut due.snapshots, snapshots) != snapshots {
             let open = view.topology.key_migrations().map(|(slot, _)| slot);
-            due.slots = open.filter(|slot| view.topology.owner(*slot) == Some(view.me)).collect();
+            let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
+            // A group that was left with keys may be sending them to their owner.
+            let left = group.and_then(|group| view.topology.ended_imports().get(&group.id));
+            let may_send = |slot: &SlotId| {
+                view.topology.owner(*slot) == Some(view.me)
+                    || left.is_some_and(|left| left.slots.contains(*slot))
+            };
+            due.slots = open.filter(may_send).collect();
         }
         due.slots.retain(|&slot| {
             let Some((group, node)) = other_group(&view, slot) else { return false };

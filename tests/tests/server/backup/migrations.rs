@@ -457,6 +457,32 @@ fn a_former_owner_keeps_no_key_of_a_slot_that_is_about_to_return_to_it() {
 }
 
 #[test]
+fn an_import_that_ends_after_its_source_has_died_rolls_nothing_back() {
+    // No key has moved, so the source's restore has all.
+    let mut history = ClusterHistory::with_open_slot();
+    let end_ms = history.now_ms + 1;
+    history.end_import();
+    let ends_ms = [end_ms, history.now_ms + 1, history.now_ms + 1];
+    let (dir, store) = (TempDir::new().unwrap(), history.upload(ends_ms));
+    let (code, printed) = store.tool("restore", &[dir.path().to_str().unwrap()]);
+    assert!(code == 0 && !printed.contains("left out"), "{printed}");
+    check_restore(dir.path(), &printed);
+}
+
+#[test]
+fn a_source_keeps_its_moved_keys_although_the_slot_had_no_owner_for_a_moment() {
+    // As in `redis-cli --cluster fix`. The importer's backup ends before the move.
+    let (mut history, (slot, keys)) = (ClusterHistory::with_open_slot(), SLOTS[0]);
+    let end_ms = history.now_ms + 1;
+    history.move_key(keys[0], 0, 1);
+    history.owners[0] = usize::MAX;
+    history.end_import();
+    history.owners[0] = 0;
+    history.publish(Some((slot, 1)));
+    history.assert_keeps_keys(1, end_ms);
+}
+
+#[test]
 fn a_stream_that_ends_at_its_snapshot_covers_no_later_time() {
     // Only a backup without a stream stands for the times up to its next snapshot.
     let mut history = ClusterHistory::with_open_slot();
