@@ -226,7 +226,7 @@ impl<'a> MoveScanner<'a> {
     fn add_assignment(&mut self, assignment: SlotAssignment) {
         let SlotAssignment { owners, migrating, has_receipts, .. } = assignment;
         let owned = owners.get(&self.group);
-        // `redis-cli --cluster fix` takes a slot from its owner for a moment, without giving it away.
+        // During `redis-cli --cluster fix`, a slot that stays has no owner for a moment.
         let has_left = |slot| owners.iter().any(|(id, it)| *id != self.group && it.contains(slot));
         // Earlier moves matter to an owner until the slot leaves it, also after STABLE.
         let is_current = |slot: &SlotId| match self.receivers[slot].is_owner {

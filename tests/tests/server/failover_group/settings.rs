@@ -7,6 +7,9 @@ fn a_setting_holds_through_restarts_until_the_file_has_another_value() {
     // One node returns with its folder, one without, and one with another option.
     let mut group = TestGroup::formed(&[&LONG_TIMEOUT[..], &["--timeout", "100"]].concat());
     assert_eq!(group.call(0, "CONFIG SET timeout 200 tcp-keepalive 7"), "OK");
+    // `OK` needs only a majority. With the next change, this replica has stored that commit.
+    assert_eq!(group.call(0, "CONFIG SET maxmemory-samples 7"), "OK");
+    group.wait_for_reply(1, "CONFIG GET maxmemory-samples", "7");
     group.stop(1, "KILL");
     group.start(1);
     assert_eq!(group.call(1, "CONFIG GET timeout"), "timeout 200");
